@@ -20,7 +20,7 @@ use efc_common::usage::Usage;
 use efc_common::{Error, Kind, Result};
 use efc_proto::telemetry::{PageReply, PageRequest};
 use efc_trust::{Peer, Role};
-use maud::{Markup, html};
+use maud::{Html, html};
 use query::Visit;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -83,7 +83,7 @@ pub(crate) struct Dashboard {
 /// The output of a page handler.
 enum Rendered {
     /// The content of `<main>`.
-    Html(Markup),
+    Html(Html),
     Json(String),
     Redirect(String),
 }

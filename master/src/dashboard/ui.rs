@@ -12,7 +12,7 @@ use crate::telemetry::{LEVELS, Severity};
 use efc_common::id::{ContentId, hex};
 use efc_common::units::{now_us, show_bytes, show_micros};
 use efc_common::usage::{ReadTier, WaitKind};
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,7 +23,7 @@ static ASSET_VERSION: LazyLock<String> =
     LazyLock::new(|| hex(&ContentId::of(&ASSETS.map(|(.., text)| text.as_bytes())).0[..4]));
 
 /// Wraps the content of a page in a complete HTML document.
-pub(super) fn layout(visit: &Visit, main: &Markup) -> Markup {
+pub(super) fn layout(visit: &Visit, main: &Html) -> Html {
     let title = PAGES.iter().find(|(path, _)| *path == visit.path).map(|(_, title)| title);
     html! {
         (DOCTYPE)
@@ -54,7 +54,7 @@ pub(super) fn layout(visit: &Visit, main: &Markup) -> Markup {
     }
 }
 
-fn header(visit: &Visit) -> Markup {
+fn header(visit: &Visit) -> Html {
     html! {
         header {
             a.brand href="/" { img src="/assets/icon.svg" alt="" width="24" height="24"; "EFC" }
@@ -80,17 +80,17 @@ fn header(visit: &Visit) -> Markup {
 
 /// Renders the page title with `tools` beside it. The page refreshes itself every `refresh`
 /// seconds.
-pub(super) fn heading(title: &str, refresh: u32, tools: Markup) -> Markup {
+pub(super) fn heading(title: &str, refresh: u32, tools: Html) -> Html {
     html! { div.heading data-refresh=(refresh) { h1 { (title) } (tools) } }
 }
 
 /// Shows the parts of `text` between backticks as code.
-pub(super) fn prose(text: &str) -> Markup {
+pub(super) fn prose(text: &str) -> Html {
     html! { @for (i, part) in text.split('`').enumerate() { @if i % 2 == 1 { code { (part) } } @else { (part) } } }
 }
 
 /// Renders an error message as a sentence, with a capital letter and a full stop.
-pub(super) fn sentence(message: &str) -> Markup {
+pub(super) fn sentence(message: &str) -> Html {
     let (first, rest) = message.split_at(message.ceil_char_boundary(1));
     prose(&format!("{}{}.", first.to_uppercase(), rest.trim_end_matches('.')))
 }
@@ -106,13 +106,13 @@ pub(super) fn quoted(word: &str) -> String {
 }
 
 /// Renders a shell command with a copy button.
-pub(super) fn command(text: &str) -> Markup {
+pub(super) fn command(text: &str) -> Html {
     html! { span.command { code data-command=(text) { (text) } button type="button" data-copy { "Copy" } } }
 }
 
 /// Renders a form that posts an action, next to the equivalent shell command `same_as`. The browser
 /// replaces each `{NAME}` in the command with the value of that field.
-pub(super) fn action(visit: &Visit, name: &str, id: &str, button: &str, fields: Markup, same_as: &str) -> Markup {
+pub(super) fn action(visit: &Visit, name: &str, id: &str, button: &str, fields: Html, same_as: &str) -> Html {
     let is_drastic = matches!(name, "delete" | "drain" | "upgrade");
     html! {
         form.fields id={ (name) "-" (id) } method="post" action=(ACTION_PATH)
@@ -128,22 +128,27 @@ pub(super) fn action(visit: &Visit, name: &str, id: &str, button: &str, fields: 
 
 /// Renders a table that scrolls sideways on a narrow screen. A leading `#` in a title marks a
 /// numeric column.
-pub(super) fn table(label: &str, columns: &[&str], rows: Markup, if_empty: &str) -> Markup {
+pub(super) fn table(label: &str, columns: &[&str], rows: Html, if_empty: &str) -> Html {
     let head =
         html! { @for c in columns { th.number[c.starts_with('#')] scope="col" { (c.trim_start_matches('#')) } } };
     table_with(label, head, rows, if_empty)
 }
 
-pub(super) fn table_with(label: &str, head: Markup, rows: Markup, if_empty: &str) -> Markup {
+pub(super) fn table_with(label: &str, head: Html, rows: Html, if_empty: &str) -> Html {
     html! {
-        @if rows.0.is_empty() { p.empty { (prose(if_empty)) } } @else {
+        @if is_empty(&rows) { p.empty { (prose(if_empty)) } } @else {
             div.scroll role="group" aria-label=(label) tabindex="0" { table { thead { tr { (head) } } tbody { (rows) } } }
         }
     }
 }
 
+/// Returns whether a template has rendered nothing. `maud` shows the text only to its owner.
+pub(super) fn is_empty(html: &Html) -> bool {
+    html.clone().into_string().is_empty()
+}
+
 /// Renders the Previous and Next links of a long table.
-pub(super) fn pager(visit: &Visit, rows: usize) -> Markup {
+pub(super) fn pager(visit: &Visit, rows: usize) -> Html {
     let Range { start, end } = visit.shown(rows);
     let from = |row: usize| visit.with(&[("skip", &row.to_string())]);
     html! {
@@ -158,7 +163,7 @@ pub(super) fn pager(visit: &Visit, rows: usize) -> Markup {
 }
 
 /// Renders a search box that preserves the page's other query fields.
-pub(super) fn search(visit: &Visit, hint: &str) -> Markup {
+pub(super) fn search(visit: &Visit, hint: &str) -> Html {
     html! {
         form.search #search role="search" action=(visit.path) {
             @for (name, value) in visit.fields.iter().filter(|(name, _)| !["q", "skip", "done"].contains(&name.as_str())) {
@@ -171,7 +176,7 @@ pub(super) fn search(visit: &Visit, hint: &str) -> Markup {
 }
 
 /// Renders links that set `field` to one of several values. `all` holds (value, title) pairs.
-pub(super) fn choices(visit: &Visit, label: &str, field: &str, all: &[(&str, &str)]) -> Markup {
+pub(super) fn choices(visit: &Visit, label: &str, field: &str, all: &[(&str, &str)]) -> Html {
     html! {
         nav.choices aria-label=(label) {
             @for (value, title) in all {
@@ -181,7 +186,7 @@ pub(super) fn choices(visit: &Visit, label: &str, field: &str, all: &[(&str, &st
     }
 }
 
-pub(super) fn period_picker(visit: &Visit, period: &Period) -> Markup {
+pub(super) fn period_picker(visit: &Visit, period: &Period) -> Html {
     let Range { start, end } = period.times;
     let until = |us: u64| visit.with(&[("period", period.name), ("until", &(us / SECOND_US).to_string())]);
     html! {
@@ -199,7 +204,7 @@ pub(super) fn period_picker(visit: &Visit, period: &Period) -> Markup {
 }
 
 /// Renders a timestamp, which the browser converts to the local time zone.
-pub(super) fn time(at_us: u64) -> Markup {
+pub(super) fn time(at_us: u64) -> Html {
     html! { span.time data-time=(at_us / 1000) { (show_micros(now_us().saturating_sub(at_us))) " ago" } }
 }
 
@@ -214,12 +219,12 @@ pub(super) fn percent(share: Option<f64>) -> String {
 }
 
 /// Renders a numeric table cell, with a dash for zero. The `<data>` element holds the exact value.
-pub(super) fn cell(value: u64, show: fn(u64) -> String) -> Markup {
+pub(super) fn cell(value: u64, show: fn(u64) -> String) -> Html {
     html! { td.number { data value=(value) { @if value == 0 { span.muted { "–" } } @else { (show(value)) } } } }
 }
 
 /// Renders a stacked bar. Each part has a CSS class and a size.
-pub(super) fn bar(parts: &[(&str, u64)], whole: u64) -> Markup {
+pub(super) fn bar(parts: &[(&str, u64)], whole: u64) -> Html {
     let share = |size: u64| 100.0 * size as f64 / whole.max(1) as f64;
     html! {
         svg.bar viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true" {
@@ -232,11 +237,11 @@ pub(super) fn bar(parts: &[(&str, u64)], whole: u64) -> Markup {
 }
 
 /// Renders a bar and a label for `used` out of `whole` bytes.
-pub(super) fn gauge(used: u64, whole: u64) -> Markup {
+pub(super) fn gauge(used: u64, whole: u64) -> Html {
     html! { span.gauge { (bar(&[("used", used)], whole)) (show_bytes(used)) " of " (show_bytes(whole)) } }
 }
 
-pub(super) fn tile(title: &str, value: &str, note: Markup) -> Markup {
+pub(super) fn tile(title: &str, value: &str, note: Html) -> Html {
     html! { div.tile { dt { (title) } dd.value { (value) } dd.note { (note) } } }
 }
 
@@ -264,7 +269,7 @@ pub(super) fn chart_data(points: &BTreeMap<u64, Point>, period: &Period) -> Valu
     })
 }
 
-pub(super) fn charts(data: &Value) -> Markup {
+pub(super) fn charts(data: &Value) -> Html {
     let all = [
         ("wait", "Threads waiting"),
         ("share", "Hit rate by tier"),

@@ -24,7 +24,7 @@ use efc_trust::http::{HttpPeer, MONITORING_ROLES};
 use efc_trust::login::TICKET_VALIDITY;
 use efc_trust::role::Standing;
 use efc_trust::{Peer, Role};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -212,7 +212,7 @@ fn ticket_for(dashboard: &Dashboard, token: &str) -> Result<String> {
     ticket_holder(dashboard, &ticket)?.is_one_of(MONITORING_ROLES).then_some(ticket).ok_or_else(refused)
 }
 
-fn login_form(error: Option<Error>) -> Markup {
+fn login_form(error: Option<Error>) -> Html {
     html! {
         section.card.narrow {
             h1 { "Sign in" }

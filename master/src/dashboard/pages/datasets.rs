@@ -20,7 +20,7 @@ use efc_common::{Error, Kind, Result};
 use efc_proto::telemetry::Job;
 use efc_proto::telemetry::job::State;
 use efc_proto::usage::RowFilter;
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeMap;
 
 /// An automatic measurement stops after this many files, to limit the load on the origin.
@@ -132,7 +132,7 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
 }
 
 /// Renders the status of the mirrors of the dataset `id`, if it has any.
-fn mirrors(telemetry: &Telemetry, id: &str) -> Result<Markup> {
+fn mirrors(telemetry: &Telemetry, id: &str) -> Result<Html> {
     let dataset = telemetry.node.read(|s| s.datasets().get(id).cloned());
     let Some(status) = dataset.map_or(Ok(None), |d| telemetry.mirror_status(&d))? else { return Ok(html! {}) };
     let ago = |ms: u64| format!("{} ago", show_micros(now_us().saturating_sub(ms.saturating_mul(1000))));
@@ -145,7 +145,7 @@ fn mirrors(telemetry: &Telemetry, id: &str) -> Result<Markup> {
 }
 
 /// Renders the shares, or only that of the dataset `id`. Renders nothing if there are none.
-fn shares(telemetry: &Telemetry, id: &str) -> Markup {
+fn shares(telemetry: &Telemetry, id: &str) -> Html {
     let is_shown = |share: &&Share| id.is_empty() || share.datasets.iter().any(|name| name == id);
     let (all, workers) = telemetry.node.read(|s| {
         let workers = s.workers().filter(|w| w.in_ring()).map(|w| (w.id.0.clone(), w.capacity_bytes));
@@ -170,7 +170,7 @@ fn shares(telemetry: &Telemetry, id: &str) -> Markup {
 }
 
 /// Renders the latest snapshots of the dataset `id`, if it has any.
-fn snapshots(telemetry: &Telemetry, id: &str) -> Markup {
+fn snapshots(telemetry: &Telemetry, id: &str) -> Html {
     let rows = telemetry.node.read(|s| html! {
         @for one in s.snapshots_of(id).iter().rev().take(JOBS_SHOWN) {
             tr {
@@ -180,7 +180,11 @@ fn snapshots(telemetry: &Telemetry, id: &str) -> Markup {
         }
     });
     let columns = ["Snapshot", "#Size", "#Files", "Created"];
-    html! { @if !rows.0.is_empty() { section.card #snapshots { h2 { "Snapshots" } (ui::table("Snapshots", &columns, rows, "")) } } }
+    html! {
+        @if !ui::is_empty(&rows) {
+            section.card #snapshots { h2 { "Snapshots" } (ui::table("Snapshots", &columns, rows, "")) }
+        }
+    }
 }
 
 fn freshness(dataset: Option<&Dataset>) -> String {
@@ -192,7 +196,7 @@ fn freshness(dataset: Option<&Dataset>) -> String {
     }
 }
 
-fn dataset_row(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Markup {
+fn dataset_row(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Html {
     let mounts = row.dataset.iter().flat_map(|d| &d.mounts);
     let sources = mounts.filter_map(|m| serde_json::from_str::<SourceSpec>(&m.source_json).ok());
     html! {
@@ -228,11 +232,11 @@ fn dataset_row(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Markup {
 }
 
 /// Renders a job's errors. Only operators see them, because they contain file names.
-fn first_error(visit: &Visit, job: &Job) -> Markup {
+fn first_error(visit: &Visit, job: &Job) -> Html {
     html! { @if visit.operator { @for error in job.progress.iter().flat_map(|p| &p.errors) { small { (error) } } } }
 }
 
-fn job_row(visit: &Visit, job: &Job) -> Markup {
+fn job_row(visit: &Visit, job: &Job) -> Html {
     let p = job.progress.clone().unwrap_or_default();
     let is_running = job.state() == State::Running;
     let (done, whole) = if job.measure { (p.files, p.files_total) } else { (p.bytes, p.bytes_total) };
@@ -269,7 +273,7 @@ fn job_row(visit: &Visit, job: &Job) -> Markup {
     }
 }
 
-fn create_form(visit: &Visit) -> Markup {
+fn create_form(visit: &Visit) -> Html {
     let fields = html! {
         label { "Name" input name="name" required placeholder="images"; }
         label.wide { "Source" input name="source" required placeholder="s3://bucket/images"; }
@@ -281,7 +285,7 @@ fn create_form(visit: &Visit) -> Markup {
     html! { section.card.stack { h2 { "New dataset" } (action(visit, "create", "", "Create", fields, command)) } }
 }
 
-fn actions(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Markup {
+fn actions(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Html {
     let root = quoted(&row.dataset.as_ref().map_or(row.mountpoint.clone(), |_| format!("dataset://{name}")));
     let path = html! { label { "Path" input name="path" placeholder="everything"; } };
     html! {

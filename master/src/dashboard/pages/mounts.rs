@@ -10,7 +10,7 @@ use efc_common::units::{show_bytes, show_micros};
 use efc_common::{Error, Kind, Result};
 use efc_proto::telemetry::order::Action;
 use efc_proto::usage::RowFilter;
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(in crate::dashboard) fn link_to(mount: &LiveMount) -> String {
     link("/mounts", [("id", mount.id.as_str())])
 }
 
-pub(super) fn name_cell(mount: &LiveMount) -> Markup {
+pub(super) fn name_cell(mount: &LiveMount) -> Html {
     html! {
         th.name scope="row" {
             a href=(link_to(mount)) { (mount.title()) }
@@ -33,7 +33,7 @@ pub(super) fn name_cell(mount: &LiveMount) -> Markup {
 }
 
 /// Renders a badge with the mount's most severe diagnosis, linked to the explanation.
-pub(super) fn state(mount: &LiveMount) -> Markup {
+pub(super) fn state(mount: &LiveMount) -> Html {
     let (class, text) = match mount.status.diagnoses.iter().min_by_key(|d| Severity::of(d)) {
         _ if mount.is_silent() => ("critical", "silent".into()),
         Some(worst) => (severity_class(Severity::of(worst)), worst.cause.replace('-', " ")),
@@ -95,7 +95,7 @@ pub(in crate::dashboard) async fn page(dashboard: &Dashboard, visit: &Visit) -> 
     }))
 }
 
-fn table(telemetry: &Telemetry, visit: &Visit, mounts: &[Arc<LiveMount>]) -> Result<Markup> {
+fn table(telemetry: &Telemetry, visit: &Visit, mounts: &[Arc<LiveMount>]) -> Result<Html> {
     let period = visit.period(telemetry)?;
     let mut stalls: HashMap<(&str, &str), u64> =
         mounts.iter().map(|m| ((&*m.reporter.node, &*m.reporter.mountpoint), 0)).collect();
@@ -136,7 +136,7 @@ fn table(telemetry: &Telemetry, visit: &Visit, mounts: &[Arc<LiveMount>]) -> Res
     Ok(ui::table("Mounts", &columns, rows, "No mounts found. Add one with `efc mount SOURCE DIR -o master=HOST:PORT`."))
 }
 
-fn inspect(visit: &Visit, mount: &LiveMount) -> Markup {
+fn inspect(visit: &Visit, mount: &LiveMount) -> Html {
     let at = quoted(&mount.reporter.mountpoint);
     let show = |what| visit.with(&[("show", what)]);
     let tools = [
@@ -160,7 +160,7 @@ fn inspect(visit: &Visit, mount: &LiveMount) -> Markup {
     }
 }
 
-fn change(visit: &Visit, mount: &LiveMount) -> Markup {
+fn change(visit: &Visit, mount: &LiveMount) -> Html {
     let at = quoted(&mount.reporter.mountpoint);
     let id = mount.id.as_str();
     let current = |name: &str| mount.status.options.iter().rev().find_map(|o| o.strip_prefix(name));

@@ -9,7 +9,7 @@ use crate::status::status_reply;
 use crate::telemetry::Telemetry;
 use efc_common::units::show_bytes;
 use efc_proto::data::CacheStats;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Rendered {
     let telemetry = &dashboard.telemetry;
@@ -58,7 +58,7 @@ fn worker_row(
     (stats, version): (&CacheStats, &str),
     ring_bytes: f64,
     is_avoided: bool,
-) -> Markup {
+) -> Html {
     let (verb, button) = match worker {
         WorkerRecord { gone: true, .. } => ("forget", "Forget"),
         WorkerRecord { draining: true, .. } => ("undrain", "Undrain"),
@@ -106,7 +106,7 @@ fn worker_row(
     }
 }
 
-fn master_table(telemetry: &Telemetry) -> Markup {
+fn master_table(telemetry: &Telemetry) -> Html {
     let own = status_reply(&telemetry.node);
     let mut all = telemetry.other_masters.lock().clone();
     all.insert(own.node, Some(own.clone()));

@@ -12,7 +12,7 @@ use efc_common::Result;
 use efc_common::units::{show_bytes, show_micros};
 use efc_common::usage::{ReadTier, Usage, WaitKind};
 use efc_proto::usage::RowFilter;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::{Deserialize, Serialize};
 
 const ALERTS_SHOWN: usize = 12;
@@ -121,7 +121,7 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
     }))
 }
 
-fn tiles(overview: &Overview, prices: Prices) -> Markup {
+fn tiles(overview: &Overview, prices: Prices) -> Html {
     let Overview { usage, used_bytes, capacity_bytes, pending_bytes, pending_age_us, .. } = *overview;
     let (bytes, requests) = usage.saved();
     let dollars = show_dollars(overview.saved_dollars);
@@ -161,7 +161,7 @@ fn show_dollars(dollars: f64) -> String {
     format!("{sign}${:.2}", dollars.abs())
 }
 
-fn alert_list(alerts: &[Alert]) -> Markup {
+fn alert_list(alerts: &[Alert]) -> Html {
     html! {
         section.card #alerts {
             h2 { "Alerts" }
@@ -178,7 +178,7 @@ fn alert_list(alerts: &[Alert]) -> Markup {
 }
 
 /// Renders one item in a list of alerts or diagnoses.
-pub(super) fn finding(severity: Severity, text: &str, cure: &str, subject: Markup) -> Markup {
+pub(super) fn finding(severity: Severity, text: &str, cure: &str, subject: Html) -> Html {
     let class = severity_class(severity);
     html! { li { span.badge.(class) { (class) } div { strong { (text) } " " (subject) p.muted { (prose(cure)) } } } }
 }
@@ -195,7 +195,7 @@ pub(super) fn show_tier_bytes(usage: &Usage, tier: ReadTier) -> String {
     }
 }
 
-fn tier_bytes_cell(usage: &Usage, tier: ReadTier) -> Markup {
+fn tier_bytes_cell(usage: &Usage, tier: ReadTier) -> Html {
     match tier {
         ReadTier::PageCache => {
             html! { td.number { data value=(usage[tier].bytes) { (show_tier_bytes(usage, tier)) } } }
@@ -205,7 +205,7 @@ fn tier_bytes_cell(usage: &Usage, tier: ReadTier) -> Markup {
 }
 
 /// Renders the bytes, requests and wait time of each tier.
-pub(super) fn tier_table(usage: &Usage) -> Markup {
+pub(super) fn tier_table(usage: &Usage) -> Html {
     let rows = html! {
         @for tier in ReadTier::ALL {
             tr {

@@ -13,7 +13,7 @@ use efc_common::{Error, Kind, Result};
 use efc_proto::telemetry::order::Action;
 use efc_proto::telemetry::{CallSample, Explanation, ReadSample, Stages};
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// The maximum number of mounts to query, since a dataset may have thousands. Unhealthy mounts are
 /// queried first.
@@ -111,7 +111,7 @@ pub(in crate::dashboard) async fn page(dashboard: &Dashboard, visit: &Visit) -> 
     }))
 }
 
-fn explanation(mount: &LiveMount, why: &Explanation) -> Markup {
+fn explanation(mount: &LiveMount, why: &Explanation) -> Html {
     let placements = html! {
         @for p in &why.placements {
             tr {
@@ -146,7 +146,7 @@ fn explanation(mount: &LiveMount, why: &Explanation) -> Markup {
     }
 }
 
-fn calls(samples: &[CallSample]) -> Markup {
+fn calls(samples: &[CallSample]) -> Html {
     let rows = html! {
         @for call in samples {
             tr {
@@ -160,7 +160,7 @@ fn calls(samples: &[CallSample]) -> Markup {
     html! { h3 { "Slowest calls" } (ui::table("Slowest calls", &["Call", "Caller", "Outcome", "#Total", "#Leases"], rows, "None.")) }
 }
 
-fn reads(title: &str, samples: &[ReadSample]) -> Markup {
+fn reads(title: &str, samples: &[ReadSample]) -> Html {
     let stages = Stages::TITLES.map(|stage| format!("#{stage}"));
     let columns = [&["File", "Cache", "#Total"], &stages.each_ref().map(String::as_str)[..]].concat();
     let rows = html! {

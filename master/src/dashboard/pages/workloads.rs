@@ -11,7 +11,7 @@ use efc_common::units::{show_bytes, show_micros};
 use efc_common::usage::{LABELS, ReadTier, Usage, WaitKind, Workload};
 use efc_common::{Error, Kind, Result};
 use efc_proto::usage::RowFilter;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::ops::Range;
@@ -94,7 +94,7 @@ impl Column {
         }
     }
 
-    fn cell(self, usage: &Usage) -> Markup {
+    fn cell(self, usage: &Usage) -> Html {
         let data = html! {
             data value=(self.value(usage)) {
                 @match (self, self.text(usage)) {
@@ -214,7 +214,7 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
     }))
 }
 
-fn mounts_behind(telemetry: &Telemetry, rows: &[WorkloadRow]) -> Markup {
+fn mounts_behind(telemetry: &Telemetry, rows: &[WorkloadRow]) -> Html {
     let rows = &rows[..rows.len().min(10)];
     let mut all = telemetry.mounts();
     all.retain(|m| {
@@ -226,7 +226,7 @@ fn mounts_behind(telemetry: &Telemetry, rows: &[WorkloadRow]) -> Markup {
 
 /// Renders the workload and dataset cells of a row. Each name links to this page, filtered by that
 /// name.
-fn name_cells(visit: &Visit, w: &Workload) -> Markup {
+fn name_cells(visit: &Visit, w: &Workload) -> Html {
     let kept = LABELS.into_iter().chain(["period", "until"]).map(|name| (name, visit.field(name)));
     let only = |labels: &[(&str, &str)]| link("/workloads", [Vec::from_iter(kept.clone()), labels.to_vec()].concat());
     let own: [(&str, &str); 2] = match w.pod.is_empty() {
@@ -243,12 +243,12 @@ fn name_cells(visit: &Visit, w: &Workload) -> Markup {
 }
 
 /// Renders the hit rate, with a bar that shows each tier's share.
-pub(super) fn hit_rate_cell(usage: &Usage) -> Markup {
+pub(super) fn hit_rate_cell(usage: &Usage) -> Html {
     let parts = ReadTier::FETCHED.map(|tier| (tier.name(), usage[tier].bytes));
     html! { td.number { span.gauge { (percent(usage.hit_rate())) (ui::bar(&parts, usage.fetched_bytes())) } } }
 }
 
-fn full_table(visit: &Visit, workloads: &Workloads, sort: &str, ascending: bool) -> Markup {
+fn full_table(visit: &Visit, workloads: &Workloads, sort: &str, ascending: bool) -> Html {
     let direction = if ascending { "ascending" } else { "descending" };
     let columns = Column::beside(sort);
     let head = html! {
@@ -267,7 +267,7 @@ fn full_table(visit: &Visit, workloads: &Workloads, sort: &str, ascending: bool)
     ui::table_with("Workloads", head, rows, NOTHING_DONE)
 }
 
-pub(super) fn short_table(visit: &Visit, rows: &[WorkloadRow]) -> Markup {
+pub(super) fn short_table(visit: &Visit, rows: &[WorkloadRow]) -> Html {
     let rows = html! {
         @for WorkloadRow { workload, usage } in rows {
             tr { (name_cells(visit, workload)) @for column in [Column::Waited, Column::Waiting] { (column.cell(usage)) } }
