@@ -238,7 +238,7 @@ impl MountStartup<'_> {
 
     /// Starts the FUSE session on the predecessor's connection, on a connection that the supervisor
     /// provides, or on a new mount.
-    fn start_session(&self, sources: &Sources, inherited: Option<InheritedState>) -> Result<(Session, Mount)> {
+    fn start_session(&self, sources: &Sources, inherited: Option<InheritedState>) -> Result<(Arc<Session>, Mount)> {
         let MountStartup { spec, consistency, supervisor, begun } = *self;
         let options = &spec.options;
         let all = sources.all();
@@ -265,8 +265,9 @@ impl MountStartup<'_> {
         let keep_log = |log: BorrowedFd<'_>| supervisor.map_or(Ok(()), |s| s.keep_file(MountFile::RequestLog, log));
         let (session, mount) = match (inherited, new_mount) {
             (Some(inherited), _) => {
-                let record = InitRecord::from_bytes(inherited.init.as_bytes())?;
-                let mount = Mount::with_device(&spec.mountpoint, record.device.unwrap_or(UNKNOWN_DEVICE))?;
+                let mut record = InitRecord::from_bytes(inherited.init.as_bytes())?;
+                let device = *record.device.get_or_insert(UNKNOWN_DEVICE);
+                let mount = Mount::with_device(&spec.mountpoint, device)?;
                 let from = Predecessor { connection: inherited.connection, record, request_log: inherited.request_log };
                 let session = adopt(sources.file_system(), from, &config, keep_log)?;
                 session.close_stray_backings(&all.iter().flat_map(|(_, source)| source.vfs.backing_ids()).collect());
@@ -276,7 +277,7 @@ impl MountStartup<'_> {
                 (session, mount)
             }
             (None, Some(connection)) => {
-                let session = Session::start(sources.file_system(), connection, &config)?;
+                let session = Session::start(sources.file_system(), connection, UNKNOWN_DEVICE, &config)?;
                 (session, Mount::with_device(&spec.mountpoint, UNKNOWN_DEVICE)?)
             }
             (None, None) => {
@@ -297,8 +298,7 @@ impl MountStartup<'_> {
             {
                 keep_log(log)?;
             }
-            let record = InitRecord { device: Some(mount.device()), ..session.init_record().clone() };
-            let record = String::from_utf8_lossy(&record.to_bytes()?).into_owned();
+            let record = String::from_utf8_lossy(&session.init_record().to_bytes()?).into_owned();
             supervisor.keep(Item::Init, &record, None)?;
         }
         Ok((session, mount))
@@ -342,10 +342,10 @@ impl MountProcess {
                 .await?,
         );
         let sources = startup.start_sources(tree, &cluster, &mut inherited).await?;
-        let (mut session, mount) = startup.start_session(&sources, inherited)?;
-        session.set_device(mount.device());
-        let session = Arc::new(session);
-        sources.set_session(&session);
+        let (session, mount) = startup.start_session(&sources, inherited)?;
+        for (_, source) in sources.all() {
+            source.vfs.begin();
+        }
         if let (Sources::Several(several), SourceArg::List(list)) = (&sources, &spec.parsed_source) {
             source_watcher.spawn(several.clone().follow(list.clone()));
         }

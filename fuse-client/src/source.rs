@@ -46,7 +46,7 @@ impl MountContext {
     /// Starts one of `source_count` sources, which appears at `mountpoint` with its nodes in
     /// `space`. After a takeover, `saved` holds the predecessor's state.
     ///
-    /// The source receives no requests until [`FuseFs::set_session`] has been called.
+    /// The caller starts the background tasks of `vfs`, once the FUSE session is running.
     ///
     /// # Errors
     /// See [`RunningSource::start`].

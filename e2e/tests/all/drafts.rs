@@ -156,6 +156,25 @@ fn a_killed_save_leaves_the_former_object_whatever_came_before() {
 }
 
 #[test]
+fn a_writer_that_is_killed_along_with_the_mount_process_leaves_the_former_object() {
+    // `baseline_kernel` takes over as on a kernel that cannot resend requests.
+    for options in [&["rw"][..], &["rw", "baseline_kernel"], &["rw", "writeback"]] {
+        let source = bucket();
+        let mount = source.mount(options);
+        for round in 0..3 {
+            let script = "f = open('last', 'wb', 0); f.write(b'n' * (3 << 20)); print(); input()";
+            let writer = start("python3", &mount.path, script);
+            mount.kill_server();
+            stop(writer, Signal::SIGKILL);
+            let sizes = [read_bytes(&mount, "last"), stored_bytes(&source, "last")];
+            assert_eq!(sizes, [Some(FORMER); 2], "{options:?}, round {round}");
+        }
+        mount.unmount().expect("unmount");
+        assert_eq!(stored_bytes(&source, "last"), Some(FORMER), "{options:?}");
+    }
+}
+
+#[test]
 fn an_idle_child_holds_up_neither_a_rename_nor_the_next_save() {
     let source = bucket();
     let mount = source.mount(&["rw"]);

@@ -12,7 +12,7 @@ use fs_err::os::unix::fs::OpenOptionsExt;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tracing::warn;
 
 /// How long a close waits for the search for other descriptors. Parts of `/proc` block while a
@@ -86,7 +86,7 @@ impl Downstream for KernelCache {
         }
     }
 
-    /// A successor gets requests before its session is attached, and must not end the opens then.
+    /// A successor has its opens before it has a session, and must not end them then.
     fn passes_through(&self) -> bool {
         self.session().ok().is_none_or(|session| session.passes_through())
     }
@@ -127,11 +127,6 @@ impl Downstream for KernelCache {
     }
 
     async fn holders(&self, closing: Closing) -> Holders {
-        // After a takeover, a resent close can arrive a moment before the session is attached.
-        let deadline = Instant::now() + SEARCH_TIMEOUT;
-        while self.session.get().is_none() && Instant::now() < deadline {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
         let Some(device) = self.session().ok().and_then(|session| session.device()) else { return Holders::Unknown };
         if closing.thread == 0 {
             return Holders::Unknown;

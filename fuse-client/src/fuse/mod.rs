@@ -18,7 +18,7 @@ pub(crate) use image::ImageFs;
 pub(crate) use keeper::{SourceKeeper, report_resent};
 pub(crate) use requests::statfs_out;
 
-use crate::kernel::{Caller, DuplicateRequestCache, Errno, Reply, ReplyPayload, Session};
+use crate::kernel::{Caller, DuplicateRequestCache, Errno, Reply, ReplyPayload};
 use efc_common::user::Actor;
 use efc_vfs::{Answer, Vfs};
 use errno::errno_of;
@@ -36,13 +36,6 @@ pub(crate) struct FuseFs {
 }
 
 impl FuseFs {
-    /// Attaches the kernel session, which carries notifications, and starts the background tasks.
-    /// Call this once, when the session is running.
-    pub(crate) fn set_session(&self, session: &Arc<Session>) {
-        self.kernel.attach(session);
-        self.vfs.begin();
-    }
-
     /// Returns the user who has made a request about `node`.
     fn actor(&self, ctx: &Caller, node: u64) -> Actor {
         let vfs = self.vfs.clone();

@@ -7,8 +7,8 @@ use super::errno::{errno_of, lock_errno};
 use super::{FuseFs, callers, send, send_as};
 use crate::kernel::{
     AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, IoctlOut, LockOut,
-    LockRange, LseekOut, OpenOut, Owner, PipedReply, ReadAt, ReadData, ReadId, ReadReply, Reply, SetAttr, StatfsOut,
-    WriteAt, WriteOut, XattrReply,
+    LockRange, LseekOut, OpenOut, Owner, PipedReply, ReadAt, ReadData, ReadId, ReadReply, Reply, Session, SetAttr,
+    StatfsOut, WriteAt, WriteOut, XattrReply,
 };
 use bytes::Bytes;
 use efc_backend::FsStats;
@@ -20,6 +20,10 @@ use std::sync::Arc;
 impl FileSystem for FuseFs {
     fn duplicates(&self) -> Option<Arc<DuplicateRequestCache>> {
         self.duplicates.clone()
+    }
+
+    fn attach(&self, session: &Arc<Session>) {
+        self.kernel.attach(session);
     }
 
     fn lookup(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<EntryOut>) {

@@ -59,7 +59,7 @@ pub fn adopt(
     from: Predecessor,
     config: &SessionConfig,
     keep: impl FnOnce(BorrowedFd<'_>) -> Result<()>,
-) -> Result<Session> {
+) -> Result<Arc<Session>> {
     let Predecessor { connection, record, request_log } = from;
     record.check()?;
     let unanswered = match request_log {

@@ -82,6 +82,12 @@ pub trait FileSystem: Send + Sync + 'static {
         None
     }
 
+    /// Receives the session before its first request.
+    ///
+    /// Requests pile up during a takeover, so a successor gets them at once. Without the session,
+    /// it would take the close of a killed writer for a normal one, and publish half a checkpoint.
+    fn attach(&self, session: &Arc<Session>) {}
+
     /// Looks up `name` in the directory `parent`. For a missing name, reply with ENOENT, which the
     /// kernel does not cache, or with an entry for node 0, which it does.
     fn lookup(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<EntryOut>);

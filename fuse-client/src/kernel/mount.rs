@@ -116,9 +116,9 @@ pub fn serve(
     mount: &MountConfig,
     session: &SessionConfig,
     keep: impl FnOnce(BorrowedFd<'_>) -> Result<()>,
-) -> Result<(Session, Mount)> {
+) -> Result<(Arc<Session>, Mount)> {
     let (mounted, fd) = Mount::new(mount, keep)?;
-    match Session::start(fs, fd, session) {
+    match Session::start(fs, fd, mounted.device(), session) {
         Ok(running) => {
             mounted.apply_read_ahead(session);
             Ok((running, mounted))

@@ -125,11 +125,6 @@ pub struct Session {
 }
 
 impl Session {
-    /// Records the mount's device number, which is known only once it has been mounted.
-    pub fn set_device(&mut self, device: (u32, u32)) {
-        self.record.device = Some(device);
-    }
-
     /// Returns the mount's device number as `(major, minor)`, if it is known.
     pub fn device(&self) -> Option<(u32, u32)> {
         self.record.device
@@ -140,17 +135,24 @@ impl Session {
         self.conn.is_killed(thread)
     }
 
-    /// Waits for INIT and starts serving a new mount. `fd` is the mount's /dev/fuse descriptor.
+    /// Waits for INIT and starts serving a new mount. `fd` is the mount's /dev/fuse descriptor,
+    /// and `device` its number as `(major, minor)`.
     ///
     /// # Errors
     /// Returns [`Kind::Timeout`] if INIT does not arrive, [`Kind::Unsupported`] if the handshake
     /// fails, or the error of a failed system call.
-    pub fn start(fs: Arc<dyn FileSystem>, fd: OwnedFd, config: &SessionConfig) -> Result<Session> {
+    pub fn start(
+        fs: Arc<dyn FileSystem>,
+        fd: OwnedFd,
+        device: (u32, u32),
+        config: &SessionConfig,
+    ) -> Result<Arc<Session>> {
         wait_readable(fd.as_fd())?;
         let for_fuser = fd.try_clone().map_err(Error::from)?;
         let log = RequestLog::new(config.threads, &Unanswered::new())?;
         let conn = Arc::new(Conn::new(fd, log, fs.duplicates(), config.relay.clone()));
-        let (session, record) = handshake(&fs, &conn, config, for_fuser)?;
+        let (session, mut record) = handshake(&fs, &conn, config, for_fuser)?;
+        record.device = Some(device);
         conn.delay_unmount(config.delays_unmount);
         Self::serve(fs, conn, record, false, session)
     }
@@ -162,16 +164,17 @@ impl Session {
         record: InitRecord,
         adopted: bool,
         session: fuser::Session<Adapter>,
-    ) -> Result<Session> {
+    ) -> Result<Arc<Session>> {
         conn.requests.set_recording(!record.has_resend());
         let notifier = Arc::new(Notifier::start(conn.clone(), &record, NOTIFY_QUEUE)?);
         let abi = (record.abi_major, record.abi_minor);
         tracing::info!(?abi, adopted, max_readahead = record.max_readahead, "kernel session is up");
         let watched = conn.clone();
         let sender = notifier.clone();
-        let watch = move || watched.interrupts.watch(&watched, &*fs, &sender);
+        let served = fs.clone();
+        let watch = move || watched.interrupts.watch(&watched, &*served, &sender);
         let watcher = std::thread::Builder::new().name("efc-interrupts".into()).spawn(watch)?;
-        let this = Session {
+        let this = Arc::new(Session {
             conn,
             record,
             adopted,
@@ -179,7 +182,8 @@ impl Session {
             stopping: Arc::new(AtomicBool::new(false)),
             watcher: Some(watcher),
             notifier,
-        };
+        });
+        fs.attach(&this);
         this.start_readers(session)?;
         Ok(this)
     }

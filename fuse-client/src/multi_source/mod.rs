@@ -59,15 +59,6 @@ impl Sources {
         }
     }
 
-    pub(crate) fn set_session(&self, session: &Arc<Session>) {
-        match self {
-            // The kernel knows none of the nodes behind an image, so it gets no notifications.
-            Sources::One(source) if source.image.is_some() => source.vfs.begin(),
-            Sources::One(source) => source.fs.set_session(session),
-            Sources::Several(several) => several.set_session(session),
-        }
-    }
-
     /// Returns the sources with their paths in the mount. A source without a path has been removed
     /// but is still in use.
     pub(crate) fn all(&self) -> Vec<(Option<String>, Arc<Source>)> {
@@ -285,7 +276,8 @@ impl MultiSourceFs {
                     Ok(source) => {
                         info!(path, source = mounted.session, "serving a new source");
                         if let Some(session) = self.session.get().and_then(Weak::upgrade) {
-                            source.fs.set_session(&session);
+                            source.fs.attach(&session);
+                            source.vfs.begin();
                         }
                         sources.insert(space, Arc::new(source));
                         let recorded = SourceRecord { path: Some(path), read_only, spec: mounted.spec };
@@ -445,16 +437,6 @@ impl MultiSourceFs {
             if let Err(e) = source.live.set_source_count(sources.len() as u64).await {
                 warn!(error = %e, "cannot resize the memory budget of a source");
             }
-        }
-    }
-
-    /// Passes the FUSE session to all sources.
-    pub(crate) fn set_session(&self, session: &Arc<Session>) {
-        let state = self.state.write();
-        // Sources that start later get the session in `reconcile`.
-        let _ = self.session.set(Arc::downgrade(session));
-        for source in state.sources.values() {
-            source.fs.set_session(session);
         }
     }
 

@@ -7,8 +7,8 @@ use super::{MultiSourceFs, NAME_TTL, ROOT, VirtualEntry};
 use crate::fuse::{FuseFs, send, statfs_out};
 use crate::kernel::{
     AttrOut, Caller, CreateOut, DirReply, DuplicateRequestCache, EntryOut, Errno, FileSystem, IoctlOut, LockOut,
-    LockRange, LseekOut, NodeAttr, NodeSpace, OpenOut, Owner, ReadAt, ReadReply, Reply, RoutableReply, SetAttr,
-    StatfsOut, WriteAt, WriteOut, XattrReply,
+    LockRange, LseekOut, NodeAttr, NodeSpace, OpenOut, Owner, ReadAt, ReadReply, Reply, RoutableReply, Session,
+    SetAttr, StatfsOut, WriteAt, WriteOut, XattrReply,
 };
 use bytes::Bytes;
 use efc_backend::FsStats;
@@ -35,6 +35,15 @@ fn id_in_same_source(node: u64, other: u64) -> Option<u64> {
 impl FileSystem for MultiSourceFs {
     fn duplicates(&self) -> Option<Arc<DuplicateRequestCache>> {
         self.mount.duplicates.clone()
+    }
+
+    fn attach(&self, session: &Arc<Session>) {
+        let state = self.state.write();
+        // Sources that start later get the session in `reconcile`.
+        let _ = self.session.set(Arc::downgrade(session));
+        for source in state.sources.values() {
+            source.fs.attach(session);
+        }
     }
 
     fn lookup(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<EntryOut>) {

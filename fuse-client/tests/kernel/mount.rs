@@ -187,7 +187,7 @@ fn mounting_fails_with_a_reason_and_leaves_nothing() {
     // that is not a FUSE connection.
     let (mount, fd) = Mount::new(&mount_config(dir.path()), |_| Ok(())).expect("mounts");
     let null = File::open("/dev/null").expect("opens");
-    assert!(Session::start(Arc::new(MemFs::new()), null.into(), &SessionConfig::default()).is_err());
+    assert!(Session::start(Arc::new(MemFs::new()), null.into(), (0, 0), &SessionConfig::default()).is_err());
     drop(fd);
     assert_eq!(mount.unmount(true).expect("unmounts"), Unmounted::Clean);
     assert!(!mount.is_mounted().expect("mount state"));

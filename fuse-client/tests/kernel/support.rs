@@ -316,7 +316,7 @@ impl TestMount {
         change(&mut config);
         let fs = Arc::new(fs);
         let (session, mount) = serve(fs.clone(), &config, &session, |_| Ok(())).expect("mounts");
-        TestMount { fs, session: Some(Arc::new(session)), mount, dir }
+        TestMount { fs, session: Some(session), mount, dir }
     }
 
     pub(crate) fn path(&self, below: &str) -> PathBuf {

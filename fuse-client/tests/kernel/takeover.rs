@@ -52,7 +52,7 @@ fn process_entry() {
     let fs = Arc::new(slow_fs(Duration::from_millis(5)));
     let inherited = || std::io::stdin().as_fd().try_clone_to_owned().expect("fd");
     let session = match role.as_str() {
-        "first" => Session::start(fs, inherited(), &config).expect("starts"),
+        "first" => Session::start(fs, inherited(), (0, 0), &config).expect("starts"),
         "adopt" => {
             let record = std::env::var(RECORD).expect("record");
             let record = InitRecord::from_bytes(record.as_bytes()).expect("record");
@@ -239,7 +239,7 @@ fn readers_do_not_notice_that_a_process_is_killed() {
 }
 
 /// Starts a session for `fs` on the connection of `session`, which must have been drained.
-fn succeed(session: &Session, fs: Arc<MemFs>) -> Session {
+fn succeed(session: &Session, fs: Arc<MemFs>) -> Arc<Session> {
     let from = Predecessor {
         connection: session.fd().try_clone_to_owned().expect("fd"),
         record: session.init_record().clone(),
