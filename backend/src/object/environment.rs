@@ -15,8 +15,10 @@ use efc_common::{Error, Kind, Result};
 use futures::FutureExt;
 use reqsign_aws_v4::{Profile, SharedConfig};
 use reqsign_core::{Context, Env, FileRead, OsEnv};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
+
+const PROFILE: &str = "AWS_PROFILE";
 
 /// A field of Azure's connection string, and the variables that can hold the same.
 type AzureSetting = (&'static str, &'static [&'static str]);
@@ -68,9 +70,36 @@ fn host_of(endpoint: &str) -> &str {
     host_name(split_endpoint(endpoint).1)
 }
 
+/// An environment in which `AWS_DEFAULT_PROFILE` stands in for a missing `AWS_PROFILE`.
+///
+/// boto3 and the AWS CLI read both. reqsign would sign with the profile `default` instead.
+#[derive(Debug, Clone)]
+pub(super) struct WithDefaultProfile<E>(pub(super) E);
+
+impl<E: Env> Env for WithDefaultProfile<E> {
+    fn var(&self, name: &str) -> Option<String> {
+        if name == PROFILE {
+            return variable(&self.0, PROFILE).or_else(|| variable(&self.0, "AWS_DEFAULT_PROFILE"));
+        }
+        self.0.var(name)
+    }
+
+    fn vars(&self) -> HashMap<String, String> {
+        let mut all = self.0.vars();
+        if let Some(profile) = self.var(PROFILE) {
+            all.insert(PROFILE.into(), profile);
+        }
+        all
+    }
+
+    fn home_dir(&self) -> Option<PathBuf> {
+        self.0.home_dir()
+    }
+}
+
 /// Returns the profile that the AWS configuration selects, which is empty if there is none.
 pub(super) fn aws_profile(env: impl Env) -> Result<Profile> {
-    let context = Context::new().with_file_read(FileReader).with_env(env);
+    let context = Context::new().with_file_read(FileReader).with_env(WithDefaultProfile(env));
     let invalid = || {
         let text = "the AWS configuration (~/.aws/config, ~/.aws/credentials) cannot be parsed: fix it, or set \
             endpoint=, region= and the keys";
@@ -227,7 +256,9 @@ mod tests {
         let text = "[default]\nregion = us-east-2\n[profile lab]\nregion = ap-south-1\nendpoint_url = http://lab\n";
         std::fs::write(home.path().join(".aws/config"), text).expect("write");
         assert_eq!(found("s3://b", &[], home_dir, &[]), "region=us-east-2");
-        assert_eq!(found("s3://b", &[], home_dir, &[("AWS_PROFILE", "lab")]), "endpoint=http://lab region=ap-south-1");
+        for name in ["AWS_PROFILE", "AWS_DEFAULT_PROFILE"] {
+            assert_eq!(found("s3://b", &[], home_dir, &[(name, "lab")]), "endpoint=http://lab region=ap-south-1");
+        }
 
         let text = "[Credentials]\nlanguage=EN\nendpoint=oss-cn-beijing.aliyuncs.com\naccessKeyID=a\naccessKeySecret=s\nstsToken=t\n";
         std::fs::write(home.path().join(".ossutilconfig"), text).expect("write");

@@ -5,7 +5,7 @@
 //! and in the order of the clouds' own SDKs.
 
 use super::load::context;
-use crate::object::environment::{FileReader, aws_profile, variable};
+use crate::object::environment::{FileReader, WithDefaultProfile, aws_profile, variable};
 use crate::object::list::{Element, each_element};
 use crate::object::sign::encode_query;
 use efc_common::source::amazon;
@@ -74,6 +74,7 @@ pub(super) fn aws_oidc(env: impl Env + Clone) -> Provider<aws::Credential> {
 
 /// Chooses for S3, if the variables hold no keys.
 pub(super) fn for_aws(env: impl Env + Clone) -> Result<Provider<aws::Credential>> {
+    let env = WithDefaultProfile(env);
     let profile = aws_profile(env.clone())?;
     let has = |key: &str| profile.get(key).is_some();
     let is_set = |name: &str| variable(&env, name).is_some();

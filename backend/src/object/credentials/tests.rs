@@ -292,6 +292,9 @@ async fn profiles_and_container_credentials_provide_keys() {
     };
     assert_eq!(triple(&of_home(&[])).await, is("a", "s", ""));
     assert_eq!(triple(&of_home(&[("AWS_PROFILE", "lab")])).await, is("b", "t", ""));
+    assert_eq!(triple(&of_home(&[("AWS_DEFAULT_PROFILE", "lab")])).await, is("b", "t", ""));
+    let both = [("AWS_PROFILE", "default"), ("AWS_DEFAULT_PROFILE", "lab")];
+    assert_eq!(triple(&of_home(&both)).await, is("a", "s", ""));
     let sent = of_home(&[]).keys_to_send().await.expect("keys").expect("profile keys should be sent to workers");
     assert_eq!(sent.id, "a");
 
