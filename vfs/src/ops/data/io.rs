@@ -165,7 +165,8 @@ impl FileIo {
         // From here on, a removal on this mount waits, so that it sees the new handle and keeps the
         // file for it.
         let _no_removal = self.files.hold_up_removal(inode.last_dentry().as_ref()).await;
-        // Another handle's RELEASE may remove that name while the origin opens the file.
+        // On a NAS, a removed file lives on under a hidden name while it is open. Ask now, because
+        // another handle's RELEASE may remove that name while the origin opens the file.
         let had_hidden_name = self.files.hidden_names(inode.id) > 0;
         let checked = inode.current();
         let file = self.open_at_origin(inode, &checked.locator, how).await?;
@@ -197,14 +198,15 @@ impl FileIo {
         // A NAS deletes a file with its last name, so a file that has lost its name needs a hidden
         // one. Only a strict mount always learns of that loss. For another, a hidden name now or at
         // the latest RELEASE is the only sign of it.
-        let had_hidden_name = active.is_vanishing.swap(false, SeqCst) || had_hidden_name;
-        let may_lack_name = inode.is_nameless() || had_hidden_name && self.leasing.strict.is_none();
+        let seems_removed = active.is_vanishing.swap(false, SeqCst) || had_hidden_name;
+        let may_lack_name = inode.is_nameless() || seems_removed && self.leasing.strict.is_none();
         if may_lack_name && let Err(e) = Box::pin(self.keep_nameless(inode)).await {
             if !opened.keeps_pages {
                 // The kernel will never get the reply that drops them.
                 inode.note_stale_pages();
             }
-            active.is_vanishing.fetch_or(had_hidden_name, SeqCst);
+            // The next OPEN must try again.
+            active.is_vanishing.fetch_or(seems_removed, SeqCst);
             self.release(opened.fh).await;
             return Err(e);
         }

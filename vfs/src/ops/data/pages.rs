@@ -89,6 +89,9 @@ impl LockedRead {
     /// Returns whether the READ must fail although its data is at hand, so that the kernel repeats
     /// it. That happens only at or past the end of a file that has become shorter, where the reply
     /// could make the kernel show zeros. `inodes/pages.rs` has the sequence of events.
+    ///
+    /// Deciding can wait for the kernel. It also records a refusal in the inode's pages, so that
+    /// the repetition is recognized.
     async fn must_repeat(&mut self) -> bool {
         let LockedRead { kernel, inode, active, range, .. } = &*self;
         let judge = || {
@@ -110,7 +113,9 @@ impl LockedRead {
             }
         }
         match verdict {
-            Verdict::Answer | Verdict::Refuse => {}
+            Verdict::Answer => {}
+            // `judge` has recorded the refusal.
+            Verdict::Refuse => {}
             Verdict::AnswerUndisturbed => {
                 kernel.hold_back(inode, |pages, size| pages.holds_reply(range.start, size)).await;
             }
