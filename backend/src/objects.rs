@@ -425,7 +425,7 @@ pub async fn check_deletable(objects: &dyn Objects, unused: &Bytes) -> Result<()
     let Some((_, e)) = objects.delete(std::slice::from_ref(unused)).await?.pop() else { return Ok(()) };
     match e.kind() {
         Kind::PermissionDenied | Kind::NotPermitted | Kind::Unsupported => {
-            Err(Error::new(Kind::PermissionDenied, "a temporary object could not be deleted again").caused_by(e))
+            Err(Error::new(Kind::PermissionDenied, "the store would not let us delete a temporary object").caused_by(e))
         }
         Kind::Timeout | Kind::Unavailable => Err(e),
         _ => Ok(()),
