@@ -20,8 +20,7 @@ metadata: {name: bucket-rox}
 spec:
   capacity: {storage: 1Gi}
   accessModes: [ReadOnlyMany]
-  # By default, a read-only volume shows changes up to a minute late.
-  mountOptions: ["endpoint=ENDPOINT", consistency=strict]
+  mountOptions: ["endpoint=ENDPOINT"]
   csi:
     driver: csi.efc.io
     volumeHandle: bucket-rox

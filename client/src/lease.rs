@@ -95,6 +95,8 @@ pub enum LinkEvent {
         /// The rejected incarnation.
         incarnation: Incarnation,
     },
+    /// The stream to the leader has failed, and the task is looking for a leader again.
+    Disconnected,
     /// The leader sent a notice about advisory locks.
     Lock {
         /// The incarnation that the notice is addressed to.
@@ -458,7 +460,11 @@ impl LeaseTask {
                     let _ = self.emit(LinkEvent::Refused { incarnation: current.incarnation }).await;
                     return;
                 }
-                StreamEnd::Failed(e) => tracing::debug!(error = %e, "the lease stream failed; reconnecting"),
+                StreamEnd::Failed(e) => {
+                    tracing::debug!(error = %e, "the lease stream failed; reconnecting");
+                    // Every further attempt repeats the news, so a full queue may drop it.
+                    let _ = self.events.try_send(LinkEvent::Disconnected);
+                }
             }
             tokio::select! {
                 () = sleep(pause.jittered().max(spread.min(current.lease / 5))) => {}

@@ -20,15 +20,16 @@ pub use telemetry::ORDER_POLL;
 
 use crate::channel::endpoint;
 use bytes::Bytes;
-use efc_common::hint::Hint;
+use efc_common::hint::{CHANGES_POLL, Hint};
 use efc_common::id::{ContentId, Incarnation, SessionId};
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::cluster_client::ClusterClient;
 use efc_proto::control::{
-    CertifyRequest, Dataset, DatasetPermission, DatasetRef, GetSecretsReply, GetSecretsRequest, HeartbeatReply,
-    HeartbeatRequest, HintRequest, KeepSessionReply, ListSessionsRequest, ListWorkersReply, ListWorkersRequest,
-    MasterNode, OpenSessionReply, OpenSessionRequest, RegisterWorkerReply, RegisterWorkerRequest, RevokeRequest,
-    RingReply, Session, SessionRef, StatusReply, StatusRequest, WorkerLoad, WorkerRef,
+    CertifyRequest, ChangedPaths, Dataset, DatasetPermission, DatasetRef, GetSecretsReply, GetSecretsRequest,
+    HeartbeatReply, HeartbeatRequest, HintRequest, KeepSessionReply, ListSessionsRequest, ListWorkersReply,
+    ListWorkersRequest, MasterNode, OpenSessionReply, OpenSessionRequest, RegisterWorkerReply, RegisterWorkerRequest,
+    RevokeRequest, RingReply, Session, SessionRef, StatusReply, StatusRequest, WatchChangesReply, WatchChangesRequest,
+    WorkerLoad, WorkerRef,
 };
 use efc_proto::lease::hint_to_wire;
 use efc_proto::status::from_status;
@@ -392,6 +393,23 @@ impl MasterClient {
         let request = HintRequest { hints: hints.iter().map(hint_to_wire).collect() };
         let call = |mut c: ClusterClient<Channel>, r| async move { c.hint(r).await };
         Ok(self.call(Route::Leader, &request, call).await?.sessions)
+    }
+
+    /// Reports changed paths for the tenants that watch them.
+    ///
+    /// # Errors
+    /// Fails if the leader is unreachable or rejects the paths.
+    pub async fn tell_changes(&self, news: &ChangedPaths) -> Result<()> {
+        self.call(Route::Leader, news, |mut c, r| async move { c.tell_changes(r).await }).await.map(drop)
+    }
+
+    /// Long-polls for changed paths. The reply has none if [`CHANGES_POLL`] passes without any.
+    ///
+    /// # Errors
+    /// Fails if the leader is unreachable or rejects the request.
+    pub async fn watch_changes(&self, request: &WatchChangesRequest) -> Result<WatchChangesReply> {
+        let call = |mut c: ClusterClient<Channel>, r| async move { c.watch_changes(r).await };
+        self.call_within(Route::Leader, CHANGES_POLL, request, call).await
     }
 }
 

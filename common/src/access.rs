@@ -50,9 +50,27 @@ impl Access {
         let is_one_in_other = |s: &AllowedSource| s.spec.names().zip(names).all(|(ours, theirs)| ours == theirs);
         self.sources.iter().any(|s| s.id == store && (s.write || !write) && is_one_in_other(s))
     }
+
+    /// Like [`Access::overlaps`], for a `path` that must be inside the source. It has the form of
+    /// [`SourceSpec::top`].
+    pub fn contains(&self, store: SourceId, path: &[u8], write: bool) -> bool {
+        let is_inside = |s: &AllowedSource| path_below(s.spec.top().as_bytes(), path).is_some();
+        self.sources.iter().any(|s| s.id == store && (s.write || !write) && is_inside(s))
+    }
+}
+
+/// Returns the rest of `path` if it is `top` or below it. Neither has a slash at either end.
+pub fn path_below<'a>(top: &[u8], path: &'a [u8]) -> Option<&'a [u8]> {
+    let rest = path.strip_prefix(top)?;
+    if top.is_empty() || rest.is_empty() { Some(rest) } else { rest.strip_prefix(b"/") }
 }
 
 impl SourceSpec {
+    /// Returns the path of the source in its store, without a slash at either end.
+    pub fn top(&self) -> String {
+        Vec::from_iter(self.names()).join("/")
+    }
+
     /// Returns whether `locator` (a key, path or file handle) can only refer to something inside
     /// this source. Always true for NFS, whose file handles reveal no path. Workers ask the server.
     pub fn has_locator(&self, locator: &[u8]) -> bool {

@@ -6,7 +6,10 @@
 
 use crate::id::SourceId;
 use bytes::Bytes;
+use std::time::Duration;
 
+/// How long the leader holds a tenant's poll for changes.
+pub const CHANGES_POLL: Duration = Duration::from_secs(10);
 /// The maximum number of keys in one hint.
 pub const HINT_KEYS_MAX: usize = 1000;
 

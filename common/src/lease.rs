@@ -377,6 +377,8 @@ pub enum LeaseNotice {
         /// The files in `scope` that were reported as unflushed, and whose leases have not been
         /// given up since.
         unflushed: Vec<FileKey>,
+        /// For at least this long, no lease has allowed a change to what this one covers.
+        quiet: Duration,
     },
     /// Asks the session to release all grants for a scope up to and including `number`. A single
     /// file may be recalled from a directory lease.

@@ -62,6 +62,8 @@ pub struct ControlHandler {
     pub supervisor: Option<Arc<SupervisorLink>>,
     /// The settings of this mount that a new executable must support in an upgrade.
     pub agreed: MountContract,
+    /// Whether the mount takes leases.
+    pub has_leases: bool,
     /// The result of the final flush, which is set when the mount stops.
     pub ended: watch::Sender<Option<std::result::Result<(), String>>>,
 }
@@ -254,7 +256,7 @@ impl ControlHandler {
             return Err(Error::new(Kind::Unsupported, text));
         }
         let program = program.map_or_else(program::path, Ok)?;
-        upgrade::preflight(&program, &options, &self.agreed).await?;
+        upgrade::preflight(&program, &options, &self.agreed, self.has_leases).await?;
         self.telemetry.flush(false).await;
         let program = program.display().to_string();
         supervisor.upgrade(Upgrade { id, program, options })

@@ -130,7 +130,7 @@ pub fn preflight(spec: &MountSpec) -> Result<()> {
         Ok::<_, Error>(resolved)
     })?;
     let agreed = MountContract::new(options, source.read_write, source.consistency.is_strict());
-    let report = Preflight { version: env!("CARGO_PKG_VERSION").into(), agreed };
+    let report = Preflight { version: env!("CARGO_PKG_VERSION").into(), agreed, has_leases: source.has_leases };
     println!(
         "{}",
         serde_json::to_string(&report)
@@ -173,6 +173,7 @@ struct MountProcess {
 struct MountStartup<'a> {
     spec: &'a MountSpec,
     consistency: Consistency,
+    has_leases: bool,
     supervisor: Option<&'a Arc<SupervisorLink>>,
     begun: Instant,
 }
@@ -239,7 +240,7 @@ impl MountStartup<'_> {
     /// Starts the FUSE session on the predecessor's connection, on a connection that the supervisor
     /// provides, or on a new mount.
     fn start_session(&self, sources: &Sources, inherited: Option<InheritedState>) -> Result<(Arc<Session>, Mount)> {
-        let MountStartup { spec, consistency, supervisor, begun } = *self;
+        let MountStartup { spec, has_leases, supervisor, begun, .. } = *self;
         let options = &spec.options;
         let all = sources.all();
         let relay = supervisor.and_then(|h| h.relay());
@@ -254,7 +255,7 @@ impl MountStartup<'_> {
             passthrough: relay.is_none()
                 && rustix::process::geteuid().is_root()
                 && all.iter().any(|(_, source)| source.vfs.may_pass_through()),
-            locks: options.read_write && consistency.is_strict(),
+            locks: has_leases,
             default_permissions: options.default_permissions,
             relay,
             delays_unmount: options.writeback,
@@ -321,7 +322,8 @@ impl MountProcess {
         tasks.spawn(crate::kernel::close_idle_pipes());
         let successor_store = supervisor.clone().map(|link| link as Arc<dyn SuccessorStore>);
         let known = Arc::new(Remembered::inherit(successor_store.clone(), &spec.options.masters));
-        let Resolved { tree, consistency, read_write } = resolve(&spec.parsed_source, &spec.options, &known).await?;
+        let Resolved { tree, consistency, read_write, has_leases } =
+            resolve(&spec.parsed_source, &spec.options, &known).await?;
         if spec.options.read_write && !read_write {
             spec.options.read_write = false;
             spec.options.writeback = false;
@@ -329,7 +331,7 @@ impl MountProcess {
         let spec = &spec;
         let options = &spec.options;
         let mut inherited = supervisor.as_ref().map(|h| h.inherited_state()).transpose()?.flatten();
-        let startup = MountStartup { spec, consistency, supervisor: supervisor.as_ref(), begun };
+        let startup = MountStartup { spec, consistency, has_leases, supervisor: supervisor.as_ref(), begun };
         // Open the source first, so that a bad source fails before a cluster is started.
         let (tree, doubts) = startup.open_layout(tree, inherited.is_some()).await?;
         let is_sidecar = supervisor.as_ref().is_some_and(|h| h.is_sidecar());
@@ -363,6 +365,7 @@ impl MountProcess {
             telemetry: Telemetry::new(spec, mount.device(), supervisor.as_ref().and_then(|h| h.takeovers().1)),
             supervisor: supervisor.clone(),
             agreed: MountContract::new(options, options.read_write, consistency.is_strict()),
+            has_leases,
             ended: watch::Sender::default(),
         });
         let is_attached = is_sidecar || mount.is_mounted()?;

@@ -20,6 +20,8 @@ pub const PREFLIGHT: &str = "EFC_PREFLIGHT";
 /// How long the check may take.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(10);
 
+const LEASES_STAY: &str = "a running mount cannot switch leases (consistency=strict) on or off";
+
 /// The settings that must be the same in every process that serves a given mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountContract {
@@ -29,7 +31,7 @@ pub struct MountContract {
     pub init: u32,
     /// Whether the mount is writable.
     pub read_write: bool,
-    /// Whether the mount uses leases (`consistency=strict`).
+    /// Whether the mount needs the masters (`consistency=strict`).
     pub strict: bool,
     /// The options `snapshot`, `index` and `erofs`.
     #[serde(default)]
@@ -50,7 +52,7 @@ impl MountContract {
         } else if self.snapshot != other.snapshot {
             "a running mount keeps its options `snapshot`, `index` and `erofs`"
         } else if self.strict != other.strict {
-            "a running mount cannot switch leases (consistency=strict) on or off"
+            LEASES_STAY
         } else {
             "the two programs record the mount's state in different formats"
         }
@@ -64,15 +66,19 @@ pub struct Preflight {
     pub version: String,
     /// The settings with which the program would serve the mount.
     pub agreed: MountContract,
+    /// Whether it would take leases. A read-only mount can begin that, but the kernel would go on
+    /// sending the locks of one that stops.
+    #[serde(default)]
+    pub has_leases: bool,
 }
 
 /// Runs `program` in preflight mode with this mount's arguments plus `options`, and checks that its
-/// contract equals `ours`.
+/// contract equals `ours`. If this process `has_leases`, it must take them too.
 ///
 /// # Errors
 /// Returns [`Kind::Unsupported`] if the program fails or its contract differs, [`Kind::Timeout`] if
 /// it takes too long, or the I/O error if it cannot be started.
-pub async fn preflight(program: &Path, options: &[String], ours: &MountContract) -> Result<()> {
+pub async fn preflight(program: &Path, options: &[String], ours: &MountContract, has_leases: bool) -> Result<()> {
     let name = program.display();
     let mut command = tokio::process::Command::new(program);
     command.args(std::env::args_os().skip(1)).env(PREFLIGHT, "1").stdin(Stdio::null());
@@ -98,11 +104,14 @@ pub async fn preflight(program: &Path, options: &[String], ours: &MountContract)
         let text = format!("{name} cannot serve this mount ({}): {}", out.status, reason.unwrap_or("no error output"));
         return Err(Error::new(Kind::Unsupported, text));
     };
-    if report.agreed == *ours {
+    let why = if report.agreed != *ours {
+        ours.mismatch_reason(&report.agreed)
+    } else if has_leases && !report.has_leases && !ours.strict {
+        LEASES_STAY
+    } else {
         return Ok(());
-    }
+    };
     let version = report.version;
-    let why = ours.mismatch_reason(&report.agreed);
     let text = format!("{name} (version {version}) cannot continue with this mount: {why}; unmount and mount instead");
     Err(Error::new(Kind::Unsupported, text))
 }

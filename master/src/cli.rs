@@ -65,7 +65,7 @@ pub struct MasterArgs {
     /// Remove a worker from the ring after this long without a heartbeat
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     pub(crate) worker_expire: Duration,
-    /// Expire a session without leases (a read-only mount) after this long without a renewal
+    /// Expire a session without leases (such as a tenant's) after this long without a renewal
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_duration)]
     pub(crate) session_expire: Duration,
     /// Expire a session with leases after this long without a renewal; must match on all masters

@@ -115,6 +115,9 @@ pub const RULES: &[Rule] = rules! {
     "Cluster/AddMaster",      &[Admin, Master];
     // Masters forward notifications from object stores, and mounts report renamed directories.
     "Cluster/Hint",           &[Admin, Master, Client];
+    // A tenant may name only the paths of its datasets.
+    "Cluster/TellChanges",    MOUNT;
+    "Cluster/WatchChanges",   MOUNT;
     // Mounts report their usage, and administrators submit recounts. The reply leaves out the
     // volumes outside a tenant's datasets, and its reports on them do not count.
     "Cluster/UseVolumes",     &[Admin, Client, Tenant];

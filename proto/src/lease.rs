@@ -387,6 +387,7 @@ pub fn down_to_wire(down: &ServerMessage) -> control::LeaseServerMessage {
             number,
             exceptions,
             unflushed,
+            quiet,
         }) => ServerMessageKind::Grant(control::LeaseGrant {
             request: request.0,
             requested: scope_out(asked),
@@ -395,6 +396,7 @@ pub fn down_to_wire(down: &ServerMessage) -> control::LeaseServerMessage {
             number: number.0,
             exceptions: files_out(exceptions),
             unflushed: files_out(unflushed),
+            quiet_us: quiet.as_micros() as u64,
         }),
         ServerMessage::Lease(LeaseNotice::Recall { scope, number, keep_shared }) => {
             ServerMessageKind::Recall(control::LeaseRecall {
@@ -444,6 +446,7 @@ pub fn down_from_wire(message: control::LeaseServerMessage) -> Result<ServerMess
                 scope,
                 mode: mode(g.exclusive),
                 number: GrantNumber(g.number),
+                quiet: Duration::from_micros(g.quiet_us),
             })
         }
         ServerMessageKind::Recall(control::LeaseRecall { scope, peek: Some(peek), .. }) => {
@@ -587,6 +590,7 @@ mod tests {
                     number,
                     exceptions,
                     unflushed,
+                    quiet: Duration::from_micros(n),
                 })
             }),
             (scope(), any::<u64>(), any::<bool>()).prop_map(|(scope, n, keep_shared)| {

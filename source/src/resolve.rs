@@ -86,6 +86,8 @@ pub struct Resolved {
     pub consistency: Consistency,
     /// Whether the mount is writable. A read-only source at `/` overrides `-o rw`.
     pub read_write: bool,
+    /// Whether it takes leases, and so shares the cluster's locks.
+    pub has_leases: bool,
 }
 
 /// Resolves a `SOURCE` argument, which may be a dataset, to exactly one source.
@@ -144,6 +146,7 @@ pub async fn resolve(source: &SourceArg, options: &MountOptions, remembered: &Re
     let tenant = trust.own().filter(|own| own.is_tenant());
     let consistency = options.consistency.unwrap_or(default_consistency(offered, read_write, tenant.is_some()));
     let consistency = options.ttl_max.map_or(consistency, |ttl| consistency.with_ttl(ttl));
+    let has_leases = consistency.is_strict() || tenant.is_none() && follows_cluster(options, consistency);
     match (tenant, &mut tree) {
         // A tenant is a client that may only access specific datasets. Workers enforce this by
         // comparing the source's path with the dataset's, so the path must stay as it is.
@@ -155,7 +158,14 @@ pub async fn resolve(source: &SourceArg, options: &MountOptions, remembered: &Re
             }
         }
     }
-    Ok(Resolved { tree, consistency, read_write })
+    Ok(Resolved { tree, consistency, read_write, has_leases })
+}
+
+/// Returns whether a mount with a TTL must also see the changes of its cluster, because it has not
+/// asked for less. A read-only one takes leases for that, and a tenant is told of the changes.
+pub(crate) fn follows_cluster(options: &MountOptions, consistency: Consistency) -> bool {
+    let is_live = matches!(consistency, Consistency::Ttl(_)) && options.snapshot.is_none();
+    is_live && options.consistency.is_none() && !options.masters.is_empty()
 }
 
 /// Returns the consistency of a mount whose options do not set one. `offered` is the consistency of

@@ -6,7 +6,7 @@
 use crate::ConnectedSource;
 use crate::cluster::{ClusterLink, MountCluster};
 use crate::live::{LiveOptions, LiveTargets};
-use crate::resolve::{Resolved, default_consistency, resolve};
+use crate::resolve::{Resolved, default_consistency, follows_cluster, resolve};
 use crate::snapshot::MountedSnapshot;
 use crate::spec::{MountSpec, Submount};
 use efc_backend::connect::Connected;
@@ -49,8 +49,16 @@ impl SourceUser<'_> {
         // An embedded cluster has no other mounts and no volumes. Tenants get no leases.
         let is_shared = !options.masters.is_empty();
         let revalidates_sooner = kind.is_nas() && self.consistency != Consistency::Immutable;
+        let own = self.cluster.trust.own();
+        let is_tenant = own.as_ref().is_some_and(|own| own.is_tenant());
+        let follows = follows_cluster(options, self.consistency);
+        let adds_leases = follows && !is_tenant;
         Config {
-            consistency: self.consistency,
+            consistency: if adds_leases { Consistency::Strict(self.consistency.ttl()) } else { self.consistency },
+            outlasts_masters: adds_leases,
+            // Only a cluster with certificates has tenants.
+            tells_changes: options.read_write && is_shared && own.is_some(),
+            watches_changes: follows && own.is_some(),
             ttl_min: if revalidates_sooner { options.ttl_min } else { Duration::MAX },
             read_write: options.read_write,
             writeback: options.writeback,
@@ -58,7 +66,7 @@ impl SourceUser<'_> {
             is_sync: options.is_sync,
             checks_permissions: options.default_permissions,
             uses_acls: options.acls,
-            protects_open_files: is_shared && !self.cluster.trust.own().is_some_and(|own| own.is_tenant()),
+            protects_open_files: is_shared && !is_tenant,
             has_volumes: is_shared,
             workers_only: options.workers_only,
             ownership: options.ownership.clone(),
@@ -123,7 +131,7 @@ impl RunningSource {
         let options = &user.spec.options;
         let config = user.config(kind);
         let is_successor = failover.as_ref().is_some_and(|f| f.inherited.nodes.is_some());
-        let resumes = is_successor && !config.consistency.is_strict();
+        let resumes = is_successor && !config.needs_masters();
         let locations = config.location_bytes();
         let cluster =
             ClusterLink::new(user.cluster, options, &source, user.shown_path, locations, resumes, &tasks).await?;

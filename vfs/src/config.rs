@@ -34,6 +34,13 @@ const STAGING_SHARE: u64 = 4;
 pub struct Config {
     /// How long metadata may be cached, and whether that needs leases.
     pub consistency: Consistency,
+    /// Whether a strict read-only file system relies on the TTL while the masters are away.
+    /// Otherwise it waits for them.
+    pub outlasts_masters: bool,
+    /// Whether it reports its changes to the masters, for the tenants that watch them.
+    pub tells_changes: bool,
+    /// Whether it polls for such reports. One that is no tenant gets only those of tenants.
+    pub watches_changes: bool,
     /// How long it may be cached for a file or directory that has just changed.
     pub ttl_min: Duration,
     /// Whether files can be changed.
@@ -90,6 +97,9 @@ impl Default for Config {
     fn default() -> Config {
         Config {
             consistency: Consistency::default(),
+            outlasts_masters: false,
+            tells_changes: false,
+            watches_changes: false,
             ttl_min: Duration::MAX,
             read_write: false,
             writeback: false,
@@ -118,6 +128,11 @@ impl Config {
     /// the masters.
     pub fn takes_leases(&self, origin: &Origin) -> bool {
         self.consistency.is_strict() || self.protects_open_files && self.needs_open_leases(origin)
+    }
+
+    /// Returns whether the file system cannot serve without the masters.
+    pub fn needs_masters(&self) -> bool {
+        self.consistency.is_strict() && !self.outlasts_masters
     }
 
     /// Returns whether this file system could lose an open file to another mount's unlink.

@@ -32,6 +32,14 @@ pub enum Notification {
         /// The name in that directory.
         name: Bytes,
     },
+    /// Makes the kernel drop a name at once, so that it forgets the node with its last close. This
+    /// detaches what is mounted on the name, and waits like [`Notification::ExpireEntry`].
+    DropEntry {
+        /// The node id of the directory.
+        parent: u64,
+        /// The name in that directory.
+        name: Bytes,
+    },
     /// Raises the size of a file, if the kernel knows a smaller one. This waits for the lock of the
     /// last page, but only after the size has changed.
     RaiseSize {
@@ -64,10 +72,10 @@ pub struct Abilities {
 pub enum Locking {
     /// A POSIX `fcntl` lock, which the process loses when it closes the file.
     Process(Descriptor),
-    /// An `fcntl` lock that belongs to the open file description (OFD).
-    OpenFile,
-    /// A `flock` lock.
-    Flock,
+    /// An `fcntl` lock that belongs to the open file description (OFD) with this descriptor.
+    OpenFile(u32),
+    /// A `flock` lock through this descriptor.
+    Flock(u32),
 }
 
 /// What decides whether a file keeps its set-id bits when a caller changes it.
@@ -215,6 +223,11 @@ pub trait Downstream: Send + Sync + 'static {
 
     /// Returns whether `thread` is known to wait inside a call that writes.
     async fn is_writing(&self, _thread: u32) -> bool {
+        false
+    }
+
+    /// Returns whether `thread` is known to wait inside a call that opens a file.
+    async fn is_opening(&self, _thread: u32) -> bool {
         false
     }
 

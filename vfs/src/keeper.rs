@@ -57,7 +57,7 @@ pub enum SourceItem {
     /// The session with the masters, as text.
     Session,
     /// An open file that cannot be reopened, identified by its node id. It has been unlinked at the
-    /// origin, or is a backing file.
+    /// origin, or is a backing file. That of the root watches the open files that own locks.
     File(u64),
     /// The memory that holds unflushed data of dirty files.
     Staging,

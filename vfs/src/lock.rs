@@ -12,7 +12,10 @@
 //! session as leases. The mount reports both to a new leader and loses both when the session ends.
 //! Held locks are journaled, so they survive when a new mount process takes over.
 
+mod descriptions;
 mod window;
+
+pub(crate) use descriptions::Descriptions;
 
 use crate::journal::Journal;
 use crate::{LockRefusal, LockResult};
@@ -28,7 +31,7 @@ use efc_proto::state;
 use parking_lot::{Mutex, RecursiveRwLockReadGuard, RwLock};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 use tokio::sync::oneshot;
@@ -199,6 +202,8 @@ pub(crate) struct LockTracker {
     inner: Mutex<TrackerState>,
     /// The open handles whose locks were lost. Every read and write checks this.
     lost: RwLock<BTreeSet<u64>>,
+    /// The open files that own locks on a read-only mount, once there have been any.
+    pub(crate) descriptions: OnceLock<Arc<Descriptions>>,
 }
 
 /// Identifies who requests a lock, and through which open file.
@@ -222,7 +227,7 @@ impl LockTracker {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut inner = TrackerState { last: (since.as_millis() as u64) << 20, ..TrackerState::default() };
         inner.owners = left.into_iter().map(|l| (l.key, l.owner)).collect();
-        LockTracker { link, journal, inner: Mutex::new(inner), lost: RwLock::default() }
+        LockTracker { link, journal, inner: Mutex::new(inner), lost: RwLock::default(), descriptions: OnceLock::new() }
     }
 
     /// Returns a journal record for every owner that holds locks.
@@ -470,25 +475,48 @@ impl LockTracker {
         inner.tidy(key);
     }
 
-    /// Releases the locks of processes that have closed their watched descriptor.
-    fn release_closed(&self) {
+    /// Releases the locks of the owners that have ended, and returns whether there were any.
+    /// `ended` gets the owners that hold locks, each with its handles, and returns their positions.
+    /// No lock is requested meanwhile.
+    pub(crate) fn release_ended(&self, ended: impl FnOnce(&[(LockOwner, &BTreeSet<u64>)]) -> Vec<usize>) -> bool {
+        let _changing = self.changing();
+        let mut inner = self.inner.lock();
+        let holding = Vec::from_iter(inner.owners.iter().filter(|(_, owner)| !owner.held.is_empty()));
+        let owners = Vec::from_iter(holding.iter().map(|((_, id), owner)| (*id, &owner.handles)));
+        let keys = Vec::from_iter(ended(&owners).into_iter().map(|at| holding[at].0.clone()));
+        for key in &keys {
+            self.release(&mut inner, key);
+        }
+        !keys.is_empty()
+    }
+
+    fn release(&self, inner: &mut TrackerState, key: &Key) {
+        if let Some(owner) = inner.owners.get_mut(key) {
+            owner.held = LockSet::default();
+        }
+        self.record(inner, key);
+        self.send_update(inner, key);
+    }
+
+    /// Releases the locks of processes that have closed their watched descriptor, and returns
+    /// whether there were any.
+    pub(crate) fn release_closed(&self) -> bool {
         let closed: Vec<Key> = {
             let inner = self.inner.lock();
             inner.owners.iter().filter(|(_, o)| o.has_closed()).map(|(key, _)| key.clone()).collect()
         };
         if closed.is_empty() {
-            return;
+            return false;
         }
         let _changing = self.changing();
         let mut inner = self.inner.lock();
         for key in &closed {
             // Check again, because the process may have taken a new lock in the meantime.
-            if let Some(owner) = inner.owners.get_mut(key).filter(|o| o.has_closed()) {
-                owner.held = LockSet::default();
-                self.record(&inner, key);
-                self.send_update(&mut inner, key);
+            if inner.owners.get(key).is_some_and(OwnerLocks::has_closed) {
+                self.release(&mut inner, key);
             }
         }
+        true
     }
 
     /// Polls watched descriptors, and resends states that are unacknowledged or have pending

@@ -6,7 +6,8 @@
 //!
 //! - It is younger than its TTL, which on a NAS is shorter for what has changed recently.
 //! - It is younger than every floor that applies to it.
-//! - Any lease that it needs has been held since its request was sent.
+//! - Any lease that it needs has been held since its request was sent. On a read-only mount, it is
+//!   enough that the lease is held now, and that the leader knows of no change since the request.
 //!
 //! Removing a cached fact is never enough, because a reply in flight would bring it back.
 
@@ -54,8 +55,15 @@ impl Stamp {
     }
 
     /// Returns the stamp of a reply that came from a cache in which it was already `age` old.
+    /// It may then be older than any lease.
     pub fn backdated(self, age: Duration) -> Stamp {
-        Stamp { asked: self.asked.checked_sub(age).unwrap_or(self.asked), ..self }
+        let grants = if age.is_zero() { self.grants } else { GrantCount::default() };
+        Stamp { asked: self.asked.checked_sub(age).unwrap_or(self.asked), grants, ..self }
+    }
+
+    /// Returns a copy for a request that was sent at `asked`, under no lease.
+    pub fn with_asked(self, asked: Instant) -> Stamp {
+        Stamp { asked, grants: GrantCount::default(), ..self }
     }
 
     /// Returns the stamp of a fact about a file or directory with these attributes.

@@ -1,4 +1,4 @@
-//! Tests the first three rules of docs/reference/semantics.md: an `open` that succeeds can be read,
+//! Tests the first three rules of docs/reference/semantics.md: a reader gets one whole file,
 //! an open file stays that file, and an open log grows.
 
 use efc_e2e::{Mount, Source, sized, wait_for, within};
@@ -11,8 +11,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
-const KINDS: [&str; 3] = ["nfs", "s3", "file"];
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const KINDS: [&str; 3] = ["nfs", "s3", "file"];
 const LARGE: usize = 6 << 20;
 
 /// Runs `test` with a directory on a strict writer and on each of the `readers`.
@@ -38,7 +38,7 @@ fn outsider(source: &Source) -> Mount {
     Mount::start(&url, &own, &target.env()).expect("mount")
 }
 
-fn replace(path: &Path, content: &[u8]) {
+pub(crate) fn replace(path: &Path, content: &[u8]) {
     let new = path.with_extension("new");
     fs::write(&new, content).and_then(|()| fs::rename(&new, path)).expect("replace");
 }
@@ -48,14 +48,31 @@ fn byte_at(file: &File, at: usize) -> Result<u8, ErrorKind> {
     file.read_exact_at(&mut byte, at as u64).map(|()| byte[0]).map_err(|e| e.kind())
 }
 
+/// Reads as many bytes as `fstat` announces, as `numpy.fromfile` does.
+fn read_as_told(path: &Path) -> std::io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    let mut read = vec![0; file.metadata()?.len() as usize];
+    file.read_exact_at(&mut read, 0).map(|()| read)
+}
+
 #[test]
-fn a_file_that_was_replaced_after_its_lookup_is_read_whole() {
+fn a_file_that_was_replaced_after_its_lookup_agrees_with_its_size() {
     for kind in KINDS {
         let source = Source::new(kind);
         for (n, options) in ["ro", "rw", "rw,consistency=ttl=60"].into_iter().enumerate() {
             println!("{kind}, {options}");
             let outside = outsider(&source);
-            let sizes = [(4, 6), (6, 4), (8192, 4096), (5, 0), (300_000, 5), (5, 300_000), (3 << 20, 2_000_001)];
+            let sizes = [
+                (4, 4),
+                (300_000, 300_000),
+                (4, 6),
+                (6, 4),
+                (8192, 4096),
+                (5, 0),
+                (300_000, 5),
+                (5, 300_000),
+                (3 << 20, 2_000_001),
+            ];
             let name = move |at: usize| format!("{n}-{at}");
             let there = outside.path.clone();
             let there = within(TIMEOUT, move || {
@@ -68,7 +85,10 @@ fn a_file_that_was_replaced_after_its_lookup_is_read_whole() {
                 for (at, (old, new)) in sizes.into_iter().enumerate() {
                     assert_eq!(fs::metadata(here.join(name(at))).expect("stat").len(), old as u64);
                     replace(&there.join(name(at)), &vec![b'n'; new]);
-                    let read = fs::read(here.join(name(at))).expect("read");
+                    let path = here.join(name(at));
+                    // The program has been told the old size, so it has to open the file again.
+                    let read = read_as_told(&path).or_else(|e| if old == new { Err(e) } else { read_as_told(&path) });
+                    let read = read.expect("read");
                     assert!(read == vec![b'n'; new], "{} bytes after a change from {old} to {new}", read.len());
                 }
             });
@@ -211,32 +231,32 @@ fn an_open_object_does_not_lead_to_a_private_upload() {
 }
 
 fn replace_under_readers(kind: &str) {
-    with_readers(
-        kind,
-        &["ro,consistency=ttl=0", "ro,consistency=strict", "rw,consistency=ttl=1", "rw"],
-        |there, here| {
-            let version = |byte: u8| vec![byte; 1 + usize::from(byte) * 7919 % 40_000];
+    for options in ["ro,consistency=ttl=0", "ro", "rw,consistency=ttl=1", "rw"] {
+        with_readers(kind, &[options], move |there, here| {
+            let version = |byte: u8| vec![byte; 1 + usize::from(byte / 2) * 7919 % 40_000];
             replace(&there.join("f"), &version(1));
             std::thread::scope(|scope| {
                 let each = move |n: u32| replace(&there.join("f"), &version((n % 255) as u8 + 1));
                 let writer = scope.spawn(move || (0..sized(5000, 60)).for_each(each));
                 while !writer.is_finished() {
-                    let mut read = Vec::new();
-                    File::open(here.join("f")).expect("open").read_to_end(&mut read).expect("read");
+                    let read = match read_as_told(&here.join("f")) {
+                        Err(e) if e.kind() == ErrorKind::StaleNetworkFileHandle && options != "rw" => continue,
+                        read => read.expect("read"),
+                    };
                     assert!(read == version(read[0]), "{} bytes from {} to {:?}", read.len(), read[0], read.last());
                 }
             });
-        },
-    );
+        });
+    }
 }
 
 #[test]
-fn no_read_fails_while_a_file_is_replaced_over_nfs() {
+fn every_read_is_whole_while_a_file_is_replaced_over_nfs() {
     replace_under_readers("nfs");
 }
 
 #[test]
-fn no_read_fails_while_a_file_is_replaced_over_s3() {
+fn every_read_is_whole_while_a_file_is_replaced_over_s3() {
     replace_under_readers("s3");
 }
 
@@ -356,6 +376,65 @@ fn a_reader_outlasts_every_change_but_a_rewrite() {
             };
             assert_eq!(after("disguised", &disguise), stale);
         });
+    }
+}
+
+#[test]
+fn a_reader_gets_no_mix_of_a_file_and_its_corrected_copy() {
+    for kind in KINDS {
+        let source = Source::new(kind);
+        let writer = source.mount(&["rw"]);
+        let reader = source.mount(&["readahead=0,prefetch=off"]);
+        // The copies differ in one byte that was served, which a sample would miss.
+        const SIZE: usize = 12 << 20;
+        for (n, is_in_place) in [false, true].into_iter().enumerate() {
+            let there = writer.path.join(n.to_string());
+            let here = reader.path.join(n.to_string());
+            let path = there.clone();
+            let file = within(TIMEOUT, move || {
+                fs::write(path, vec![b'o'; SIZE]).expect("write");
+                let file = File::open(here).expect("open");
+                file.read_exact_at(&mut vec![0; SIZE / 2], 0).expect("read");
+                file
+            });
+            source.cluster.efc(&["cache", "evict", "--all"]).expect("evict");
+            let last = within(TIMEOUT, move || {
+                let mut corrected = vec![b'o'; SIZE];
+                corrected[300_000] = b'n';
+                corrected[SIZE - 1] = b'n';
+                let time = fs::metadata(&there).and_then(|old| old.modified()).expect("stat");
+                let target = if is_in_place { there.clone() } else { there.with_extension("new") };
+                let mut copy = File::create(&target).expect("create");
+                copy.write_all(&corrected).and_then(|()| copy.set_modified(time)).expect("cp -p");
+                drop(copy);
+                fs::rename(target, there).expect("rename");
+                byte_at(&file, SIZE - 1)
+            });
+            assert_eq!(last, Err(ErrorKind::StaleNetworkFileHandle), "{kind}, in place: {is_in_place}");
+        }
+        reader.finish(&[]).expect("log");
+        writer.finish(&[]).expect("log");
+    }
+}
+
+#[test]
+fn a_save_on_the_same_mount_shows_a_reader_no_zeros() {
+    for kind in KINDS {
+        let source = Source::new(kind);
+        let mount = source.mount(&["rw"]);
+        let path = mount.path.join("f");
+        within(TIMEOUT * sized(30, 1), move || {
+            let save = || fs::write(&path, vec![b'x'; 600_000]).expect("save");
+            save();
+            std::thread::scope(|scope| {
+                let writer = scope.spawn(|| (0..sized(2000, 30)).for_each(|_| save()));
+                while !writer.is_finished() {
+                    let zeros = fs::read(&path).expect("read").into_iter().filter(|byte| *byte == 0).count();
+                    assert_eq!(zeros, 0, "{kind}");
+                }
+            });
+        });
+        mount.finish(&[]).expect("log");
     }
 }
 

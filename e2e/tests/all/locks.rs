@@ -484,3 +484,73 @@ fn an_owner_with_too_many_ranges_gets_enolck() {
         set(&file, READ, 2 * most, 1).expect("lock again");
     });
 }
+
+/// Returns once another mount can lock the whole of `file`, which takes a moment after a `close`.
+fn await_free(file: &File) {
+    wait_for("the lock of a closed file to go", Duration::from_secs(5), || Ok(set(file, WRITE, 0, 0).is_ok()))
+        .expect("free");
+}
+
+#[test]
+fn a_read_only_mount_locks_for_all_mounts() {
+    type Take = fn(&File) -> bool;
+    let posix: Take = |file| set(file, READ, 0, 0).is_ok();
+    let whole: Take = |file| flock(file, libc::LOCK_SH | libc::LOCK_NB).is_ok();
+    let ofd: Take = |file| fcntl(file.as_fd(), FcntlArg::F_OFD_SETLK(&range(READ, 0, 0))).is_ok();
+    for kind in ["file", "nfs", "s3"] {
+        let source = Source::new(kind);
+        let writer = source.mount(&["rw"]);
+        let reader = source.mount(&[]);
+        for (name, take) in [("posix", posix), ("flock", whole), ("ofd", ofd)] {
+            println!("{kind}, {name}");
+            let there = writer.path.join(name);
+            let here = reader.path.join(name);
+            within(TIMEOUT, move || {
+                fs::write(&there, "old").expect("write");
+                let theirs = open(&there);
+                let ours = File::open(&here).expect("open");
+                assert_eq!(io::read_to_string(&ours).expect("read"), "old");
+                set(&theirs, WRITE, 0, 0).expect("free");
+                assert!(!take(&ours), "the writer's lock should exclude the reader");
+                theirs.write_all_at(b"newer", 0).expect("write");
+                set(&theirs, NONE, 0, 0).expect("unlock");
+                assert!(take(&ours));
+                let mut read = [0; 5];
+                ours.read_exact_at(&mut read, 0).expect("read");
+                assert_eq!(&read, b"newer");
+                assert_eq!(set(&theirs, WRITE, 0, 0), Err(Errno::EAGAIN));
+                drop(ours);
+                await_free(&theirs);
+            });
+        }
+        reader.finish(&[]).expect("log");
+        writer.finish(&[]).expect("log");
+    }
+}
+
+#[test]
+fn a_readers_flock_outlasts_its_first_descriptor_and_a_takeover() {
+    let source = Source::new("file");
+    let writer = source.mount(&["rw"]);
+    let reader = source.mount(&[]);
+    let there = writer.path.join("f");
+    let here = reader.path.join("f");
+    let (theirs, ours) = within(TIMEOUT, move || {
+        let theirs = open(&there);
+        let first = File::open(here).expect("open");
+        flock(&first, libc::LOCK_SH).expect("free");
+        (theirs, first.try_clone().expect("dup"))
+    });
+    reader.kill_server();
+    let path = reader.path.join("absent");
+    within(TIMEOUT, move || {
+        assert!(!path.exists());
+        // The mount looks for closed files several times meanwhile.
+        std::thread::sleep(Duration::from_millis(500));
+        assert_eq!(set(&theirs, WRITE, 0, 0), Err(Errno::EAGAIN));
+        drop(ours);
+        await_free(&theirs);
+    });
+    reader.unmount().expect("unmount");
+    writer.finish(&[]).expect("log");
+}

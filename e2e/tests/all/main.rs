@@ -47,6 +47,7 @@ mod pool;
 mod power_cut;
 mod prefetch;
 mod programs;
+mod readers;
 mod replicas;
 mod requests;
 mod rolling;

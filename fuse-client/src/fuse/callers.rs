@@ -38,8 +38,24 @@ pub(super) async fn is_writing(thread: u32) -> bool {
         SYS_io_submit, SYS_io_uring_enter, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_splice, SYS_write, SYS_writev,
     };
     let plain = [SYS_write, SYS_pwrite64, SYS_writev, SYS_pwritev, SYS_pwritev2, SYS_splice];
-    let number = system_call(thread).await.and_then(|call| call.split_whitespace().next()?.parse().ok());
+    let number = call_number(thread).await;
     number.is_some_and(|number| plain.contains(&number) || [SYS_io_submit, SYS_io_uring_enter].contains(&number))
+}
+
+/// Returns whether a thread is known to be in a system call that opens a file by its name.
+pub(super) async fn is_opening(thread: u32) -> bool {
+    let opening = [
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_open,
+        libc::SYS_openat,
+        libc::SYS_openat2,
+        libc::SYS_execve,
+    ];
+    call_number(thread).await.is_some_and(|number| opening.contains(&number))
+}
+
+async fn call_number(thread: u32) -> Option<i64> {
+    system_call(thread).await?.split_whitespace().next()?.parse().ok()
 }
 
 /// Determines the kind of lock from the thread's current system call. Returns `None` if that fails.
@@ -51,9 +67,9 @@ pub(super) async fn locking(thread: u32) -> Option<Locking> {
     let descriptor = argument()? as u32;
     let command = argument()? as i32;
     match (number, command) {
-        (libc::SYS_flock, _) => Some(Locking::Flock),
+        (libc::SYS_flock, _) => Some(Locking::Flock(descriptor)),
         (libc::SYS_fcntl, libc::F_SETLK | libc::F_SETLKW) => Descriptor::of(thread, descriptor).map(Locking::Process),
-        (libc::SYS_fcntl, libc::F_OFD_SETLK | libc::F_OFD_SETLKW) => Some(Locking::OpenFile),
+        (libc::SYS_fcntl, libc::F_OFD_SETLK | libc::F_OFD_SETLKW) => Some(Locking::OpenFile(descriptor)),
         _ => None,
     }
 }
@@ -239,7 +255,7 @@ mod tests {
         let waits = std::process::Command::new("flock").arg(file.path()).arg("true").spawn();
         let mut waits = waits.expect("flock(1)");
         let asked = async {
-            while locking(waits.id()).await != Some(Locking::Flock) {
+            while !matches!(locking(waits.id()).await, Some(Locking::Flock(_))) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };

@@ -50,6 +50,7 @@ impl KernelCache {
         let nodes = match &mut what {
             Notification::InvalidateInode { node, .. }
             | Notification::ExpireEntry { parent: node, .. }
+            | Notification::DropEntry { parent: node, .. }
             | Notification::RaiseSize { node, .. } => std::slice::from_mut(node),
             Notification::Prune { nodes } => &mut nodes[..],
         };
@@ -149,6 +150,10 @@ impl Downstream for KernelCache {
 
     async fn is_writing(&self, thread: u32) -> bool {
         callers::is_writing(thread).await
+    }
+
+    async fn is_opening(&self, thread: u32) -> bool {
+        callers::is_opening(thread).await
     }
 
     async fn locking(&self, thread: u32) -> Option<Locking> {

@@ -35,7 +35,7 @@ impl FileSystem for FuseFs {
     }
 
     fn getattr(&self, ctx: &Caller, node: u64, reply: Reply<AttrOut>) {
-        send(self.by(ctx, node, self.vfs.getattr(node)), reply);
+        send(self.by(ctx, node, self.vfs.getattr_by(ctx, node)), reply);
     }
 
     fn setattr(&self, ctx: &Caller, node: u64, set: &SetAttr, reply: Reply<AttrOut>) {

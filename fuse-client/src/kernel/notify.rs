@@ -253,6 +253,7 @@ fn kind_name(n: &Notification) -> &'static str {
     match n {
         Notification::InvalidateInode { .. } => "inval_inode",
         Notification::ExpireEntry { .. } => "expire_entry",
+        Notification::DropEntry { .. } => "inval_entry",
         Notification::RaiseSize { .. } => "store",
         Notification::Prune { .. } => "prune",
     }
@@ -269,10 +270,10 @@ fn send(conn: &Conn, n: &Notification) -> io::Result<()> {
             head.put(&length.to_ne_bytes());
             (INVAL_INODE, &[])
         }
-        Notification::ExpireEntry { parent, name } => {
+        Notification::ExpireEntry { parent, name } | Notification::DropEntry { parent, name } => {
             head.u64(*parent);
             head.u32(length(name)?);
-            head.u32(EXPIRE_ONLY);
+            head.u32(if matches!(n, Notification::ExpireEntry { .. }) { EXPIRE_ONLY } else { 0 });
             (INVAL_ENTRY, &[IoSlice::new(name), IoSlice::new(b"\0")])
         }
         // FUSE has no such message. This is a STORE of the file's last byte, from an address that

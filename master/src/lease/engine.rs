@@ -13,6 +13,7 @@
 //! All timers live in one ordered set and are never cancelled. Each is checked against the current
 //! state when it fires, so a renewal does not have to touch the set.
 
+use super::quiet::LastChanges;
 use super::subtree::{Subtree, SubtreeState};
 use super::table::{Dir, Hold, Split};
 use efc_common::id::{Incarnation, SessionId};
@@ -229,6 +230,7 @@ pub struct Engine {
     pub(super) subtrees: Vec<Subtree>,
     /// See [`Event::Barred`].
     pub(super) barred: Vec<DirKey>,
+    pub(super) changes: LastChanges,
     /// The number of sessions that are about to be fenced.
     ending: usize,
     /// All leases, oldest first.
@@ -254,6 +256,7 @@ impl Engine {
             queued: BTreeSet::new(),
             subtrees: Vec::new(),
             barred: Vec::new(),
+            changes: LastChanges::default(),
             ending: 0,
             grants: BTreeMap::new(),
             shed: GrantNumber::default(),
@@ -279,6 +282,7 @@ impl Engine {
             Event::Received { session, incarnation, message } => self.handle_message(t, session, incarnation, message),
             Event::Barred(prefixes) => {
                 for prefix in std::mem::replace(&mut self.barred, prefixes) {
+                    self.changes.record(&Scope::Subtree(prefix.clone()), now);
                     self.advance_below(t, &prefix);
                 }
             }
@@ -329,6 +333,7 @@ impl Engine {
 
     fn serve(&mut self, t: &mut EventContext<'_>) {
         self.phase = Phase::Serving;
+        self.changes.since = t.now;
         self.pending_reclaims.clear();
         self.advance_subtrees(t);
         for key in self.dirs.keys().cloned().collect::<Vec<_>>() {
@@ -459,6 +464,7 @@ impl Engine {
         let mut touched = BTreeSet::new();
         for (number, scope) in holds {
             self.grants.remove(&number);
+            self.note_end_of_changes(t, session, &scope);
             self.remove_hold(session, &scope);
             match scope {
                 Scope::Dir(key) | Scope::File(key, _) => drop(touched.insert(key)),

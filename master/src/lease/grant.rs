@@ -23,6 +23,7 @@ use efc_common::id::SessionId;
 use efc_common::lease::{
     DirKey, FileKey, GrantNumber, LeaseNotice, LeaseSpec, Mode, Peek, Peeked, RefusalReason, RequestId, Scope,
 };
+use std::time::Duration;
 
 impl Engine {
     /// Grants, queues or refuses a request for a lease.
@@ -206,6 +207,7 @@ impl Engine {
         number: GrantNumber,
         keep_shared: bool,
     ) {
+        self.note_end_of_changes(t, session, scope);
         let Some(hold) = self.hold_mut(session, scope).filter(|h| h.number <= number) else { return };
         if keep_shared {
             if hold.implied || matches!(scope, Scope::Subtree(_)) {
@@ -227,6 +229,13 @@ impl Engine {
             Scope::Subtree(prefix) => self.advance_below(t, prefix),
             Scope::Dir(key) => self.advance_all(t, key),
             Scope::File(..) => self.advance(t, scope),
+        }
+    }
+
+    /// Call this before the session's hold on `scope` ends or is downgraded.
+    pub(super) fn note_end_of_changes(&mut self, t: &EventContext<'_>, session: SessionId, scope: &Scope) {
+        if self.hold(session, scope).is_some_and(|hold| hold.mode == Mode::Exclusive) {
+            self.changes.record(scope, t.now);
         }
     }
 
@@ -420,10 +429,12 @@ impl Engine {
         if let Some(s) = self.sessions.get_mut(&session) {
             s.holds.insert(number, scope.clone());
         }
+        let is_known = self.serves() && mode == Mode::Shared;
+        let quiet = if is_known { t.now.saturating_sub(self.changes.of(scope.dir())) } else { Duration::ZERO };
         self.notify(
             t,
             session,
-            LeaseNotice::Grant { request, requested, scope: scope.clone(), mode, number, exceptions, unflushed },
+            LeaseNotice::Grant { request, requested, scope: scope.clone(), mode, number, exceptions, unflushed, quiet },
         );
         self.shed_oldest(t, session);
         if self.is_wanted_by_subtree(session, &scope) {

@@ -11,6 +11,7 @@
 //! - `grant`: queues, grants and recalls.
 //! - `subtree`: leases on whole subtrees.
 //! - `claim`: reclaims after a leader change.
+//! - `quiet`: when each directory could last be changed.
 //! - `table`: the data structures for holders and waiters.
 //! - `server`: owns the engine, feeds it events and executes its effects.
 //! - `outbox`: the queues of messages to one session.
@@ -30,6 +31,7 @@ mod claim;
 mod engine;
 mod grant;
 mod outbox;
+mod quiet;
 mod server;
 mod subtree;
 mod table;

@@ -33,6 +33,8 @@ struct Scene {
     now: Moment,
     request: u64,
     numbers: std::collections::BTreeMap<(u64, Scope), GrantNumber>,
+    /// What the last grant has said.
+    quiet: Duration,
 }
 
 impl Scene {
@@ -42,6 +44,7 @@ impl Scene {
             now: Duration::from_secs(1),
             request: 0,
             numbers: Default::default(),
+            quiet: Duration::ZERO,
         };
         assert_eq!(s.on(Event::EpochStarted { term: 1, sessions: vec![] }), "prove");
         s.on(Event::Proved { term: 1 });
@@ -70,7 +73,12 @@ impl Scene {
         };
         let letter = |m: Mode| if m == Mode::Shared { "r" } else { "w" };
         match effect {
-            Effect::Notify { session, notice: LeaseNotice::Grant { scope, mode, number, exceptions, .. }, .. } => {
+            Effect::Notify {
+                session,
+                notice: LeaseNotice::Grant { scope, mode, number, exceptions, quiet, .. },
+                ..
+            } => {
+                self.quiet = quiet;
                 self.numbers.insert((session.0, scope.clone()), number);
                 let except: String = exceptions.iter().map(|f| format!("-{f:?}")).collect();
                 format!("{session}:{}{}{except}", letter(mode), name(&scope))
@@ -118,6 +126,20 @@ fn a_writer_gets_the_whole_directory_if_nobody_else_is_there() {
     let mut s = Scene::new();
     assert_eq!(s.acquire(1, LeaseSpec::change_file(dir("a/"), file("x"))), "1:wa/");
     assert_eq!(s.acquire(1, LeaseSpec::change_file(dir("a/"), file("y"))), "1:wa/");
+}
+
+#[test]
+fn a_grant_says_for_how_long_nobody_could_write() {
+    let mut s = Scene::new();
+    s.pass(1000);
+    s.acquire(1, LeaseSpec::change(dir("a/")));
+    s.pass(1000);
+    s.release(1, Scope::Dir(dir("a/")), false);
+    s.pass(500);
+    for (path, quiet) in [("a/", 500), ("b/", 2500)] {
+        assert_eq!(s.acquire(2, LeaseSpec::read(dir(path))), format!("2:r{path}"));
+        assert_eq!(s.quiet, Duration::from_millis(quiet));
+    }
 }
 
 #[test]

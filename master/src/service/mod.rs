@@ -6,6 +6,7 @@
 
 mod callers;
 mod certificates;
+mod changes;
 mod convert;
 mod leases;
 mod pool;
@@ -50,6 +51,9 @@ pub(crate) struct MasterService {
     heartbeats: Arc<Heartbeats>,
     lease_server: Arc<LeaseServer>,
     allowances: Allowances,
+    changes: tokio::sync::watch::Sender<changes::ChangeLog>,
+    /// Those that no recall has announced, for the mounts that hold leases.
+    tenants_changes: tokio::sync::watch::Sender<changes::ChangeLog>,
     grace: Grace,
     ring_news: RateLimit,
     ring_turn: tokio::sync::Mutex<()>,
@@ -87,6 +91,8 @@ impl MasterService {
             heartbeats,
             lease_server,
             allowances: Allowances::default(),
+            changes: changes::ChangeLog::shared(),
+            tenants_changes: changes::ChangeLog::shared(),
             grace,
             ring_news: RateLimit::new(pool::RING_NEWS_PER_SECOND),
             ring_turn: Default::default(),
@@ -476,6 +482,18 @@ impl Cluster for MasterService {
         respond(
             self.node.require_leader().and(hints).map(|hints| HintReply { sessions: self.lease_server.hint(&hints) }),
         )
+    }
+
+    async fn tell_changes(&self, r: Request<ChangedPaths>) -> RpcResult<Ack> {
+        respond(self.access(&r).and_then(|access| self.record_changes(r.into_inner(), access)).map(|()| Ack {}))
+    }
+
+    async fn watch_changes(&self, r: Request<WatchChangesRequest>) -> RpcResult<WatchChangesReply> {
+        let access = self.access(&r).map_err(|e| to_status(&e))?;
+        respond(tokio::select! {
+            reply = self.await_changes(r.into_inner(), access) => reply,
+            () = self.stop.stopped() => Err(Error::new(Kind::Unavailable, "this master is stopping")),
+        })
     }
 
     async fn certify(&self, r: Request<CertifyRequest>) -> RpcResult<CertifyReply> {

@@ -200,8 +200,34 @@ pub struct HintReply {
     #[prost(uint64, tag = "1")]
     pub sessions: u64,
 }
-/// The byte range of an advisory lock, including both `start` and `end`. common/src/lock.rs
-/// explains the lock protocol.
+/// Paths start at the root of the store `origin`, and have no slash at either end.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangedPaths {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub origin: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub paths: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// `after` is the `next` of the last reply, or 0 to start now.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchChangesRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub origin: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub top: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "3")]
+    pub after: u64,
+}
+/// The paths start at `top`. An empty one stands for all of them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchChangesReply {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub paths: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(uint64, tag = "2")]
+    pub next: u64,
+}
+/// The byte range of an advisory lock, including both `start` and `end`. common/src/lock.rs explains
+/// the lock protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LockRange {
     #[prost(uint64, tag = "1")]
@@ -305,6 +331,9 @@ pub struct LeaseGrant {
     pub exceptions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", repeated, tag = "7")]
     pub unflushed: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// For at least this long, no lease has allowed a change to `scope`.
+    #[prost(uint64, tag = "8")]
+    pub quiet_us: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseRecall {
@@ -331,9 +360,9 @@ pub struct LeaseRefuse {
 pub struct RaftMessage {
     #[prost(bytes = "bytes", tag = "1")]
     pub payload: ::prost::bytes::Bytes,
-    /// `to_node` and `to_store` identify the recipient. A master with a different node id or store
-    /// id rejects the message with `stale`. A voter that lost its data directory has forgotten its
-    /// votes, so it must never reply under its old identity.
+    /// `to_node` and `to_store` identify the recipient. A master with a different node id or store id
+    /// rejects the message with `stale`. A voter that lost its data directory has forgotten its votes,
+    /// so it must never reply under its old identity.
     #[prost(uint64, tag = "2")]
     pub to_node: u64,
     #[prost(uint64, tag = "3")]
@@ -446,8 +475,8 @@ pub struct StatusReply {
     /// Whether this master can apply the command RecordMirrorRun.
     #[prost(bool, tag = "17")]
     pub knows_mirror_runs: bool,
-    /// When the first certificate expires, in Unix seconds, or 0. The leader knows those of the
-    /// whole cluster, and another master only its own. Only the Status call sets it.
+    /// When the first certificate expires, in Unix seconds, or 0. The leader knows those of the whole
+    /// cluster, and another master only its own. Only the Status call sets it.
     #[prost(uint64, tag = "18")]
     pub certificates_end: u64,
     /// Whether a write to this master's database has not returned.
@@ -882,8 +911,7 @@ pub struct Volume {
     #[prost(message, optional, tag = "9")]
     pub io_limits: ::core::option::Option<IoLimits>,
 }
-/// An amount of storage. `bytes` is the sum of file sizes, and `files` counts files and
-/// directories.
+/// An amount of storage. `bytes` is the sum of file sizes, and `files` counts files and directories.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Amount {
     #[prost(sint64, tag = "1")]
@@ -1054,8 +1082,7 @@ pub struct OpenSessionReply {
     pub session: u64,
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    /// The session expires after this long without a renewal. With leases, this is the lease
-    /// duration.
+    /// The session expires after this long without a renewal. With leases, this is the lease duration.
     #[prost(uint64, tag = "3")]
     pub expire_ms: u64,
     #[prost(string, tag = "4")]
@@ -1393,8 +1420,7 @@ pub mod cluster_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Returns this master's status and its view of the Raft group. Any master serves this
-        /// call.
+        /// Returns this master's status and its view of the Raft group. Any master serves this call.
         pub async fn status(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
@@ -1417,8 +1443,7 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- workers (leader) ----
-        /// Registers a worker under a new incarnation, and fences any earlier process with the same
-        /// id.
+        /// Registers a worker under a new incarnation, and fences any earlier process with the same id.
         pub async fn register_worker(
             &mut self,
             request: impl tonic::IntoRequest<super::RegisterWorkerRequest>,
@@ -1443,8 +1468,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "RegisterWorker"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reports that a worker is alive. Fails with `stale` if the incarnation is out of date or
-        /// the worker has expired. The worker must then register again.
+        /// Reports that a worker is alive. Fails with `stale` if the incarnation is out of date or the
+        /// worker has expired. The worker must then register again.
         pub async fn heartbeat(
             &mut self,
             request: impl tonic::IntoRequest<super::HeartbeatRequest>,
@@ -1468,9 +1493,8 @@ pub mod cluster_client {
         }
         /// Removes a worker from the ring. The worker continues to serve its cached data.
         ///
-        /// A worker that is shutting down passes its incarnation, and stays drained until it
-        /// registers again. An administrator passes incarnation 0, and the drain lasts until
-        /// UndrainWorker.
+        /// A worker that is shutting down passes its incarnation, and stays drained until it registers
+        /// again. An administrator passes incarnation 0, and the drain lasts until UndrainWorker.
         pub async fn drain_worker(
             &mut self,
             request: impl tonic::IntoRequest<super::WorkerRef>,
@@ -1562,10 +1586,9 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- ring (any master) ----
-        /// Long-polls for the ring. Replies immediately if this master's epoch is above
-        /// `known_epoch`, or if `cluster` names a different cluster. Otherwise it waits for a
-        /// change or for `wait_ms` (at most 60 s), so that a lagging master never moves a client
-        /// back to an older ring.
+        /// Long-polls for the ring. Replies immediately if this master's epoch is above `known_epoch`, or
+        /// if `cluster` names a different cluster. Otherwise it waits for a change or for `wait_ms` (at
+        /// most 60 s), so that a lagging master never moves a client back to an older ring.
         pub async fn get_ring(
             &mut self,
             request: impl tonic::IntoRequest<super::GetRingRequest>,
@@ -1588,8 +1611,8 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- datasets (leader; a master without a leader serves reads from its last state) ----
-        /// Creates a dataset. Returns the existing dataset if its definition is identical, so
-        /// retries are safe. Fails with `already_exists` if the definition differs.
+        /// Creates a dataset. Returns the existing dataset if its definition is identical, so retries are
+        /// safe. Fails with `already_exists` if the definition differs.
         pub async fn create_dataset(
             &mut self,
             request: impl tonic::IntoRequest<super::Dataset>,
@@ -1704,8 +1727,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "RecordMirrorRun"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the secrets with which workers encrypt their disk caches. Deleting a dataset
-        /// destroys its secret.
+        /// Returns the secrets with which workers encrypt their disk caches. Deleting a dataset destroys
+        /// its secret.
         pub async fn get_secrets(
             &mut self,
             request: impl tonic::IntoRequest<super::GetSecretsRequest>,
@@ -1847,8 +1870,7 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- replicated writes (leader) ----
-        /// Records which workers hold the unflushed files of a session. No workers means that none
-        /// do.
+        /// Records which workers hold the unflushed files of a session. No workers means that none do.
         pub async fn set_replicas(
             &mut self,
             request: impl tonic::IntoRequest<super::ReplicaSet>,
@@ -1870,8 +1892,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "SetReplicas"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the set of the given session, if it has one, and whether workers have uploaded
-        /// the set with the given id.
+        /// Returns the set of the given session, if it has one, and whether workers have uploaded the set
+        /// with the given id.
         pub async fn get_replicas(
             &mut self,
             request: impl tonic::IntoRequest<super::ReplicaSet>,
@@ -1893,8 +1915,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "GetReplicas"));
             self.inner.unary(req, path, codec).await
         }
-        /// Tells a worker what to do with the sets that it holds, and records how its uploads have
-        /// ended.
+        /// Tells a worker what to do with the sets that it holds, and records how its uploads have ended.
         pub async fn check_replicas(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckReplicasRequest>,
@@ -2155,8 +2176,8 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- change hints from object stores (leader) ----
-        /// Forwards changes in buckets to all sessions that hold leases. Delivery is best effort,
-        /// so a session that is not reading its stream misses the hint.
+        /// Forwards changes in buckets to all sessions that hold leases. Delivery is best effort, so a
+        /// session that is not reading its stream misses the hint.
         pub async fn hint(
             &mut self,
             request: impl tonic::IntoRequest<super::HintRequest>,
@@ -2175,10 +2196,61 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("efc.control.Cluster", "Hint"));
             self.inner.unary(req, path, codec).await
         }
+        /// ---- news for tenants, which hold no leases (leader) ----
+        /// Reports what a mount has changed. Delivery is best effort, and nobody waits for it.
+        pub async fn tell_changes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangedPaths>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::Ack>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/TellChanges",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "TellChanges"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Long-polls for the changes below a directory.
+        pub async fn watch_changes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WatchChangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::WatchChangesReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/WatchChanges",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "WatchChanges"));
+            self.inner.unary(req, path, codec).await
+        }
         /// ---- certificates (a master with the authority's key; others reply `unavailable`) ----
-        /// Issues a certificate for a public key. A caller gets a certificate like the one it
-        /// already has, under the same name. An administrator may also request a join token for any
-        /// role. Only the leader accepts a join token, because it records that the token is spent.
+        /// Issues a certificate for a public key. A caller gets a certificate like the one it already has,
+        /// under the same name. An administrator may also request a join token for any role. Only the
+        /// leader accepts a join token, because it records that the token is spent.
         pub async fn certify(
             &mut self,
             request: impl tonic::IntoRequest<super::CertifyRequest>,
@@ -2248,8 +2320,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "Report"));
             self.inner.unary(req, path, codec).await
         }
-        /// Long-polls for the caller's next order. Returns an empty order if none arrives within 30
-        /// s.
+        /// Long-polls for the caller's next order. Returns an empty order if none arrives within 30 s.
         pub async fn next_order(
             &mut self,
             request: impl tonic::IntoRequest<super::super::telemetry::Reporter>,
@@ -2370,10 +2441,9 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- the master group itself (leader) ----
-        /// Adds the master at `addr` to the group. The leader checks its identity, adds it as a
-        /// learner, and promotes it to a voter once it has caught up. A master that lost its data
-        /// (same node id, new store id) is removed first. Replies immediately if the master was
-        /// already added.
+        /// Adds the master at `addr` to the group. The leader checks its identity, adds it as a learner,
+        /// and promotes it to a voter once it has caught up. A master that lost its data (same node id,
+        /// new store id) is removed first. Replies immediately if the master was already added.
         pub async fn add_master(
             &mut self,
             request: impl tonic::IntoRequest<super::MasterNode>,
@@ -2439,8 +2509,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "Backup"));
             self.inner.unary(req, path, codec).await
         }
-        /// Loads one part of a backup. Only the leader serves this call. It fails with
-        /// `already_exists` if the cluster had datasets or volumes before the first part.
+        /// Loads one part of a backup. Only the leader serves this call. It fails with `already_exists` if
+        /// the cluster had datasets or volumes before the first part.
         pub async fn restore(
             &mut self,
             request: impl tonic::IntoRequest<super::RestoreRequest>,
@@ -2497,19 +2567,16 @@ pub mod cluster_server {
         clippy::double_must_use,
     )]
     use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with
-    /// ClusterServer.
+    /// Generated trait containing gRPC methods that should be implemented for use with ClusterServer.
     #[async_trait]
     pub trait Cluster: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns this master's status and its view of the Raft group. Any master serves this
-        /// call.
+        /// Returns this master's status and its view of the Raft group. Any master serves this call.
         async fn status(
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusReply>, tonic::Status>;
         /// ---- workers (leader) ----
-        /// Registers a worker under a new incarnation, and fences any earlier process with the same
-        /// id.
+        /// Registers a worker under a new incarnation, and fences any earlier process with the same id.
         async fn register_worker(
             &self,
             request: tonic::Request<super::RegisterWorkerRequest>,
@@ -2517,17 +2584,16 @@ pub mod cluster_server {
             tonic::Response<super::RegisterWorkerReply>,
             tonic::Status,
         >;
-        /// Reports that a worker is alive. Fails with `stale` if the incarnation is out of date or
-        /// the worker has expired. The worker must then register again.
+        /// Reports that a worker is alive. Fails with `stale` if the incarnation is out of date or the
+        /// worker has expired. The worker must then register again.
         async fn heartbeat(
             &self,
             request: tonic::Request<super::HeartbeatRequest>,
         ) -> std::result::Result<tonic::Response<super::HeartbeatReply>, tonic::Status>;
         /// Removes a worker from the ring. The worker continues to serve its cached data.
         ///
-        /// A worker that is shutting down passes its incarnation, and stays drained until it
-        /// registers again. An administrator passes incarnation 0, and the drain lasts until
-        /// UndrainWorker.
+        /// A worker that is shutting down passes its incarnation, and stays drained until it registers
+        /// again. An administrator passes incarnation 0, and the drain lasts until UndrainWorker.
         async fn drain_worker(
             &self,
             request: tonic::Request<super::WorkerRef>,
@@ -2551,17 +2617,16 @@ pub mod cluster_server {
             tonic::Status,
         >;
         /// ---- ring (any master) ----
-        /// Long-polls for the ring. Replies immediately if this master's epoch is above
-        /// `known_epoch`, or if `cluster` names a different cluster. Otherwise it waits for a
-        /// change or for `wait_ms` (at most 60 s), so that a lagging master never moves a client
-        /// back to an older ring.
+        /// Long-polls for the ring. Replies immediately if this master's epoch is above `known_epoch`, or
+        /// if `cluster` names a different cluster. Otherwise it waits for a change or for `wait_ms` (at
+        /// most 60 s), so that a lagging master never moves a client back to an older ring.
         async fn get_ring(
             &self,
             request: tonic::Request<super::GetRingRequest>,
         ) -> std::result::Result<tonic::Response<super::RingReply>, tonic::Status>;
         /// ---- datasets (leader; a master without a leader serves reads from its last state) ----
-        /// Creates a dataset. Returns the existing dataset if its definition is identical, so
-        /// retries are safe. Fails with `already_exists` if the definition differs.
+        /// Creates a dataset. Returns the existing dataset if its definition is identical, so retries are
+        /// safe. Fails with `already_exists` if the definition differs.
         async fn create_dataset(
             &self,
             request: tonic::Request<super::Dataset>,
@@ -2591,8 +2656,8 @@ pub mod cluster_server {
             tonic::Response<super::super::telemetry::Ack>,
             tonic::Status,
         >;
-        /// Returns the secrets with which workers encrypt their disk caches. Deleting a dataset
-        /// destroys its secret.
+        /// Returns the secrets with which workers encrypt their disk caches. Deleting a dataset destroys
+        /// its secret.
         async fn get_secrets(
             &self,
             request: tonic::Request<super::GetSecretsRequest>,
@@ -2629,20 +2694,18 @@ pub mod cluster_server {
             request: tonic::Request<super::Share>,
         ) -> std::result::Result<tonic::Response<super::Share>, tonic::Status>;
         /// ---- replicated writes (leader) ----
-        /// Records which workers hold the unflushed files of a session. No workers means that none
-        /// do.
+        /// Records which workers hold the unflushed files of a session. No workers means that none do.
         async fn set_replicas(
             &self,
             request: tonic::Request<super::ReplicaSet>,
         ) -> std::result::Result<tonic::Response<super::ReplicaSet>, tonic::Status>;
-        /// Returns the set of the given session, if it has one, and whether workers have uploaded
-        /// the set with the given id.
+        /// Returns the set of the given session, if it has one, and whether workers have uploaded the set
+        /// with the given id.
         async fn get_replicas(
             &self,
             request: tonic::Request<super::ReplicaSet>,
         ) -> std::result::Result<tonic::Response<super::ReplicaSet>, tonic::Status>;
-        /// Tells a worker what to do with the sets that it holds, and records how its uploads have
-        /// ended.
+        /// Tells a worker what to do with the sets that it holds, and records how its uploads have ended.
         async fn check_replicas(
             &self,
             request: tonic::Request<super::CheckReplicasRequest>,
@@ -2713,16 +2776,33 @@ pub mod cluster_server {
             tonic::Status,
         >;
         /// ---- change hints from object stores (leader) ----
-        /// Forwards changes in buckets to all sessions that hold leases. Delivery is best effort,
-        /// so a session that is not reading its stream misses the hint.
+        /// Forwards changes in buckets to all sessions that hold leases. Delivery is best effort, so a
+        /// session that is not reading its stream misses the hint.
         async fn hint(
             &self,
             request: tonic::Request<super::HintRequest>,
         ) -> std::result::Result<tonic::Response<super::HintReply>, tonic::Status>;
+        /// ---- news for tenants, which hold no leases (leader) ----
+        /// Reports what a mount has changed. Delivery is best effort, and nobody waits for it.
+        async fn tell_changes(
+            &self,
+            request: tonic::Request<super::ChangedPaths>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::Ack>,
+            tonic::Status,
+        >;
+        /// Long-polls for the changes below a directory.
+        async fn watch_changes(
+            &self,
+            request: tonic::Request<super::WatchChangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::WatchChangesReply>,
+            tonic::Status,
+        >;
         /// ---- certificates (a master with the authority's key; others reply `unavailable`) ----
-        /// Issues a certificate for a public key. A caller gets a certificate like the one it
-        /// already has, under the same name. An administrator may also request a join token for any
-        /// role. Only the leader accepts a join token, because it records that the token is spent.
+        /// Issues a certificate for a public key. A caller gets a certificate like the one it already has,
+        /// under the same name. An administrator may also request a join token for any role. Only the
+        /// leader accepts a join token, because it records that the token is spent.
         async fn certify(
             &self,
             request: tonic::Request<super::CertifyRequest>,
@@ -2741,8 +2821,7 @@ pub mod cluster_server {
             tonic::Response<super::super::telemetry::ReportReply>,
             tonic::Status,
         >;
-        /// Long-polls for the caller's next order. Returns an empty order if none arrives within 30
-        /// s.
+        /// Long-polls for the caller's next order. Returns an empty order if none arrives within 30 s.
         async fn next_order(
             &self,
             request: tonic::Request<super::super::telemetry::Reporter>,
@@ -2781,10 +2860,9 @@ pub mod cluster_server {
             tonic::Status,
         >;
         /// ---- the master group itself (leader) ----
-        /// Adds the master at `addr` to the group. The leader checks its identity, adds it as a
-        /// learner, and promotes it to a voter once it has caught up. A master that lost its data
-        /// (same node id, new store id) is removed first. Replies immediately if the master was
-        /// already added.
+        /// Adds the master at `addr` to the group. The leader checks its identity, adds it as a learner,
+        /// and promotes it to a voter once it has caught up. A master that lost its data (same node id,
+        /// new store id) is removed first. Replies immediately if the master was already added.
         async fn add_master(
             &self,
             request: tonic::Request<super::MasterNode>,
@@ -2799,8 +2877,8 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::BackupRequest>,
         ) -> std::result::Result<tonic::Response<super::BackupReply>, tonic::Status>;
-        /// Loads one part of a backup. Only the leader serves this call. It fails with
-        /// `already_exists` if the cluster had datasets or volumes before the first part.
+        /// Loads one part of a backup. Only the leader serves this call. It fails with `already_exists` if
+        /// the cluster had datasets or volumes before the first part.
         async fn restore(
             &self,
             request: tonic::Request<super::RestoreRequest>,
@@ -4329,6 +4407,94 @@ pub mod cluster_server {
                     };
                     Box::pin(fut)
                 }
+                "/efc.control.Cluster/TellChanges" => {
+                    #[allow(non_camel_case_types)]
+                    struct TellChangesSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::ChangedPaths>
+                    for TellChangesSvc<T> {
+                        type Response = super::super::telemetry::Ack;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangedPaths>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::tell_changes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TellChangesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/WatchChanges" => {
+                    #[allow(non_camel_case_types)]
+                    struct WatchChangesSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::WatchChangesRequest>
+                    for WatchChangesSvc<T> {
+                        type Response = super::WatchChangesReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WatchChangesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::watch_changes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WatchChangesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/efc.control.Cluster/Certify" => {
                     #[allow(non_camel_case_types)]
                     struct CertifySvc<T: Cluster>(pub Arc<T>);
@@ -5040,12 +5206,11 @@ pub mod leases_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Opens the stream for one incarnation of a session. The client starts with `hello` and
-        /// the server with `welcome`. Any message may be lost, so both sides resend until they get
-        /// a reply.
+        /// Opens the stream for one incarnation of a session. The client starts with `hello` and the
+        /// server with `welcome`. Any message may be lost, so both sides resend until they get a reply.
         ///
-        /// The stream ends with a status. After `not_leader`, the client must try another master.
-        /// After `not_found` or `stale`, this incarnation of the session has ended.
+        /// The stream ends with a status. After `not_leader`, the client must try another master. After
+        /// `not_found` or `stale`, this incarnation of the session has ended.
         pub async fn talk(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
@@ -5082,8 +5247,7 @@ pub mod leases_server {
         clippy::double_must_use,
     )]
     use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with
-    /// LeasesServer.
+    /// Generated trait containing gRPC methods that should be implemented for use with LeasesServer.
     #[async_trait]
     pub trait Leases: std::marker::Send + std::marker::Sync + 'static {
         /// Server streaming response type for the Talk method.
@@ -5092,12 +5256,11 @@ pub mod leases_server {
             >
             + std::marker::Send
             + 'static;
-        /// Opens the stream for one incarnation of a session. The client starts with `hello` and
-        /// the server with `welcome`. Any message may be lost, so both sides resend until they get
-        /// a reply.
+        /// Opens the stream for one incarnation of a session. The client starts with `hello` and the
+        /// server with `welcome`. Any message may be lost, so both sides resend until they get a reply.
         ///
-        /// The stream ends with a status. After `not_leader`, the client must try another master.
-        /// After `not_found` or `stale`, this incarnation of the session has ended.
+        /// The stream ends with a status. After `not_leader`, the client must try another master. After
+        /// `not_found` or `stale`, this incarnation of the session has ended.
         async fn talk(
             &self,
             request: tonic::Request<tonic::Streaming<super::LeaseClientMessage>>,
@@ -5365,8 +5528,8 @@ pub mod raft_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Returns the identity of this master, even if it is not a member yet. Masters call it
-        /// when they form a group and before they add a member.
+        /// Returns the identity of this master, even if it is not a member yet. Masters call it when they
+        /// form a group and before they add a member.
         pub async fn hello(
             &mut self,
             request: impl tonic::IntoRequest<super::HelloRequest>,
@@ -5457,8 +5620,8 @@ pub mod raft_server {
     /// Generated trait containing gRPC methods that should be implemented for use with RaftServer.
     #[async_trait]
     pub trait Raft: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns the identity of this master, even if it is not a member yet. Masters call it
-        /// when they form a group and before they add a member.
+        /// Returns the identity of this master, even if it is not a member yet. Masters call it when they
+        /// form a group and before they add a member.
         async fn hello(
             &self,
             request: tonic::Request<super::HelloRequest>,

@@ -29,9 +29,9 @@ pub const OPTIONS: &[MountOption] = &[
     o(
         "consistency",
         "strict[=SECONDS]|cto[=SECONDS]|ttl=SECONDS|immutable",
-        "how long names and attributes are cached. strict (default with rw): changes by other mounts in the \
-         cluster appear immediately, and changes that bypass EFC after SECONDS (60). ttl (default with ro, 60): \
-         all changes appear after SECONDS. cto (close-to-open): like ttl, but each open asks the source. \
+        "how long names and attributes are cached. By default, changes by other mounts in the cluster appear \
+         immediately, and changes that bypass EFC after 60 seconds. strict: the same after SECONDS, but even a \
+         read-only mount waits while the masters are away. ttl: all changes appear after SECONDS. cto (close-to-open): like ttl, but each open asks the source. \
          immutable: cache forever",
     ),
     o("acregmin", "SECONDS", "NFS: how long a file or directory is cached if it has just changed (3)"),

@@ -15,8 +15,9 @@
 //!
 //! The kernel *renews* a name that it already knows without the directory's lock, whenever the
 //! calling thread next runs (`fuse_dentry_revalidate` in `fs/fuse/dir.c`). That can undo an expiry
-//! which was sent after the reply. A strict mount therefore renews no names, and a refresh waits
-//! for the renewals before it.
+//! which was sent after the reply. Recalls and refreshes therefore wait for the renewals before
+//! them. So that a busy writer waits only once, a directory renews no names just after a recall.
+//! A kernel before Linux 6.2 cannot expire names, so there they wait until the names time out.
 //!
 //! Each result belongs to a *generation* of its directory. A lease recall ends the generation. So
 //! does the `ttl`, because names can also change outside EFC.
@@ -38,7 +39,9 @@ const ABSENT_MAX: usize = 4096;
 /// The maximum number of names in a directory whose hashes are kept.
 pub(super) const ALL_MAX: usize = 1 << 16;
 /// How long the kernel may take to handle a reply. A dentry's timeout only starts at that point.
-const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
+pub const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// How long after a recall a directory gives no lifetime that the next one would have to wait for.
+const RECALL_PAUSE: Duration = Duration::from_secs(5);
 
 /// The next generation number. It is global, so that an inode that moves to another directory
 /// cannot match the generation there. Zero means that nothing is cached.
@@ -60,8 +63,9 @@ pub(super) struct KnownNames {
     negative: HashSet<Bytes>,
     /// When the last of the negative dentries times out.
     negative_until: Option<Instant>,
-    /// When the kernel was last allowed to renew a name.
-    renewed: Floor,
+    /// Until when the kernel may keep a name in spite of an expiry.
+    renewed_until: Option<Instant>,
+    recalled: Floor,
 }
 
 #[derive(Debug, Default)]
@@ -78,6 +82,10 @@ impl AllNames {
 }
 
 impl KnownNames {
+    fn note_renewal(&mut self, lifetime: Duration) {
+        self.renewed_until = self.renewed_until.max(Some(Instant::now() + REPLY_DELAY_MAX + lifetime));
+    }
+
     fn add_negative(&mut self, name: &Bytes, ttl: Duration) {
         self.negative.insert(name.clone());
         self.negative_until = self.negative_until.max(Some(Instant::now() + ttl));
@@ -225,12 +233,29 @@ impl super::DirState {
 
     /// Records that the kernel is about to renew a name.
     pub fn note_renewal(&self) {
-        self.known.lock().renewed.raise();
+        self.known.lock().note_renewal(Duration::ZERO);
+    }
+
+    /// Like [`Self::note_renewal`], for a name that no expiry can take back within `lifetime`.
+    /// Returns false if the directory has just been recalled, so that the name must get none.
+    pub fn try_renew(&self, lifetime: Duration) -> bool {
+        let mut known = self.known.lock();
+        let is_quiet = known.recalled.age() >= RECALL_PAUSE;
+        if is_quiet {
+            known.note_renewal(lifetime);
+        }
+        is_quiet
     }
 
     /// Returns how much longer the kernel may take to apply the renewals so far.
     pub fn renewing(&self) -> Duration {
-        REPLY_DELAY_MAX.saturating_sub(self.known.lock().renewed.age())
+        self.known.lock().renewed_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
+    }
+
+    /// Stops the renewals for a while, and returns [`Self::renewing`].
+    pub fn begin_recall(&self) -> Duration {
+        self.known.lock().recalled.raise();
+        self.renewing()
     }
 
     /// Records that this mount has created `name`, which replaces the kernel's negative dentry.
@@ -248,6 +273,11 @@ impl super::DirState {
         let mut known = self.known.lock();
         known.current(ttl);
         known.absent.contains(name)
+    }
+
+    /// Returns how much longer the names of the current generation are valid.
+    pub fn names_remaining(&self) -> Duration {
+        self.known.lock().begun.map_or(Duration::ZERO, Stamp::remaining)
     }
 
     /// Returns whether the name of `inode` was cached in this directory's current generation.

@@ -46,6 +46,7 @@ pub use dir::DirState;
 use efc_common::identity::{Identity, is_provisional};
 use efc_common::node::{Attr, FileKind, Node};
 use ends::ServedEnds;
+pub use known::REPLY_DELAY_MAX;
 use parking_lot::{Mutex, RecursiveRwLockReadGuard, RwLock};
 use state::InodeState;
 pub use state::{ActiveState, InodeSnapshot};
@@ -461,6 +462,10 @@ impl Namespace {
                 let moved = match self.mode {
                     InodeMode::Follow(_) => self.refresh(&known, node, stamp) == Update::NewVersion,
                     InodeMode::Versions(_) => {
+                        // The listing of a parent can be older than a change to the directory.
+                        if known.dir.is_some() && stamp.asked < now.stamp.asked {
+                            return (known, false);
+                        }
                         if known.dir.is_some() || now.attr != node.attr || stamp.outlasts(now.stamp) {
                             known.renew(&node.version, node.attr.clone(), stamp);
                         }
@@ -541,10 +546,17 @@ impl Namespace {
         self.get(id)
     }
 
+    /// Returns whether a lookup could still return `inode`, as far as the mount knows.
+    pub fn has_name(&self, inode: &Inode) -> bool {
+        let named = inode.dentry().and_then(|at| self.child(&at.parent, &at.name));
+        !inode.is_stale() && named.is_some_and(|named| named.id == inode.id)
+    }
+
     /// Returns the present and absent names that the kernel may have cached for a directory.
-    pub fn names(&self, dir: &Inode) -> Vec<Bytes> {
+    /// Only the children that are `wanted` count.
+    pub fn names(&self, dir: &Inode, wanted: impl Fn(&Inode) -> bool) -> Vec<Bytes> {
         let mut names = dir.dir.as_ref().map_or_else(Vec::new, |state| state.absent());
-        for child in self.children(dir) {
+        for child in self.children(dir).into_iter().filter(|child| wanted(child)) {
             names.extend(child.state.read().names().filter(|d| d.parent.id == dir.id).map(|d| d.name));
         }
         names

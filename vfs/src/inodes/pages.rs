@@ -25,10 +25,18 @@
 //! therefore wait for a while after that reply, too.
 //!
 //! One race remains: a last attempt that is overtaken before the mount knows of the truncation.
+//!
+//! # A truncation on this mount
+//!
+//! The kernel lets readers run during a truncation, and ignores the size in their short replies
+//! (`FUSE_I_SIZE_UNSTABLE`). Such a reply therefore waits until the truncating thread has had the
+//! time to lower the size. The next write then waits until the reader has had the time to see that
+//! size, or else the reader would take the zeros after it for the new bytes.
 
 use crate::validity::Floor;
 use std::ops::Range;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// How long notifications are held back after a refusal. If a program waits for one of the refused
 /// pages, the kernel sends its last attempt at once. Otherwise it may never send one. The program
@@ -79,6 +87,8 @@ struct PageRead {
     waits_for_lease: bool,
     /// Whether its part of the file has changed since it began to fetch the data.
     is_outdated: bool,
+    /// Whether a truncation by another thread has been going on, or has had no write after it.
+    meets_truncation: bool,
 }
 
 /// An application's write that the kernel's pages may not reflect yet.
@@ -89,6 +99,15 @@ struct PageWrite {
     blocks_recalls: bool,
     /// The part of `range` that reads have put into the page cache since the write began.
     refilled: Range<u64>,
+}
+
+/// A truncation on this mount that no write has followed yet.
+#[derive(Debug, Clone, Copy)]
+struct Truncation {
+    /// The thread that has asked for it, or 0 if that is unknown.
+    thread: u32,
+    /// When it was answered. The kernel lowers its size when that thread next runs.
+    ended: Option<Instant>,
 }
 
 /// Counts the events after which an earlier notification proves nothing. See
@@ -115,6 +134,7 @@ pub struct PageState {
     /// The kernel sends one write at a time for each file.
     write: Option<PageWrite>,
     waiting_resizes: u32,
+    truncation: Option<Truncation>,
     running_invalidations: u32,
     running_raises: u32,
 }
@@ -175,7 +195,8 @@ impl PageState {
 /// Reads. The kernel's locks keep their ranges apart, so a range identifies its READ.
 impl PageState {
     /// Registers a READ until [`PageState::end_read`]. `page_bytes` is the kernel's page size.
-    pub fn begin_read(&mut self, range: Range<u64>, page_bytes: u64) {
+    pub fn begin_read(&mut self, range: Range<u64>, page_bytes: u64, thread: u32) {
+        let meets_truncation = self.truncation.is_some_and(|truncation| thread == 0 || truncation.thread != thread);
         // Only read-ahead asks for several pages at once.
         let is_last_attempt = range.end - range.start <= page_bytes && overlaps(&range, &self.incomplete);
         let is_repetition = is_last_attempt && self.expects_repetition() && overlaps(&range, &self.refused);
@@ -186,6 +207,7 @@ impl PageState {
             is_repetition,
             waits_for_lease: false,
             is_outdated: false,
+            meets_truncation,
         });
     }
 
@@ -237,6 +259,22 @@ impl PageState {
         }
     }
 
+    /// Returns how long the reply to a READ must still wait for a truncation on this mount. It is
+    /// [`Duration::MAX`] while that runs, because the data may be shorter than the file's `size`.
+    pub fn truncation_delay(&self, range: &Range<u64>, size: u64) -> Duration {
+        let is_met = self.reads.iter().any(|read| read.range == *range && read.meets_truncation);
+        match self.truncation.filter(|_| is_met).map(|truncation| truncation.ended) {
+            Some(None) => Duration::MAX,
+            Some(Some(ended)) if range.end > size => REPETITION_TIME.saturating_sub(ended.elapsed()),
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Returns whether a READ past the end may have to wait, or be refused.
+    pub fn needs_judging(&self) -> bool {
+        self.may_be_too_large() || self.truncation.is_some()
+    }
+
     /// Decides what to do with a registered READ whose data is at hand, and records the decision.
     /// The file has `size` bytes.
     pub fn judge(&mut self, range: &Range<u64>, size: u64) -> Verdict {
@@ -247,6 +285,9 @@ impl PageState {
             self.size = KernelSize::TooLarge;
         }
         if range.end <= size || !self.may_be_too_large() {
+            if range.end > size && self.read_mut(range).is_some_and(|read| read.meets_truncation) {
+                self.lowering.raise();
+            }
             return Verdict::Answer;
         }
         // The kernel would ignore the size in a reply that was overtaken. An empty reply would
@@ -409,6 +450,7 @@ impl PageState {
     /// See [`PageState::begin_write`]. The reply changes the kernel's attributes.
     pub fn end_write(&mut self) {
         self.write = None;
+        self.truncation = None;
         self.overtake();
     }
 
@@ -421,6 +463,21 @@ impl PageState {
     pub fn blocking_write(&self) -> Option<Range<u64>> {
         let write = self.write.as_ref()?;
         write.blocks_recalls.then(|| write.range.clone())
+    }
+
+    /// Records that `thread` begins to shorten the file, until [`PageState::end_truncation`].
+    pub fn begin_truncation(&mut self, thread: u32) {
+        self.truncation = Some(Truncation { thread, ended: None });
+        for read in &mut self.reads {
+            read.meets_truncation = true;
+        }
+    }
+
+    /// Records that the truncation is about to be answered, whether it has succeeded or not.
+    pub fn end_truncation(&mut self) {
+        if let Some(truncation) = &mut self.truncation {
+            truncation.ended = Some(Instant::now());
+        }
     }
 
     /// Records that a truncation starts or stops waiting for its lease.
@@ -459,7 +516,7 @@ mod tests {
 
     /// Plays a whole READ, and returns its last verdict.
     fn read(pages: &mut PageState, range: Range<u64>) -> Verdict {
-        pages.begin_read(range.clone(), PAGE);
+        pages.begin_read(range.clone(), PAGE, 1);
         let mut verdict = pages.judge(&range, SIZE);
         if verdict == Verdict::FlushFirst {
             let epoch = pages.notifying();
@@ -475,7 +532,7 @@ mod tests {
         let mut pages = shrunk();
         assert_eq!(read(&mut pages, 0..8 * PAGE), Verdict::Refuse);
         assert!(pages.holds_notifications(SIZE));
-        pages.begin_read(0..PAGE, PAGE);
+        pages.begin_read(0..PAGE, PAGE, 1);
         tokio::time::advance(REPETITION_TIME).await;
         assert!(pages.holds_notifications(SIZE));
         assert_eq!(pages.judge(&(0..PAGE), SIZE), Verdict::AnswerUndisturbed);
@@ -490,8 +547,25 @@ mod tests {
     async fn nothing_overtakes_a_repetition_although_the_file_has_grown() {
         let mut pages = shrunk();
         assert_eq!(read(&mut pages, 0..8 * PAGE), Verdict::Refuse);
-        pages.begin_read(0..PAGE, PAGE);
+        pages.begin_read(0..PAGE, PAGE, 1);
         tokio::time::advance(REPETITION_TIME).await;
+        assert!(pages.holds_notifications(2 * PAGE));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_short_reply_waits_for_a_truncation_and_holds_the_next_write() {
+        let mut pages = PageState::default();
+        pages.begin_read(0..8 * PAGE, PAGE, 1);
+        pages.begin_truncation(2);
+        assert_eq!(pages.truncation_delay(&(0..8 * PAGE), 100 * PAGE), Duration::MAX);
+        pages.end_truncation();
+        assert_eq!(pages.truncation_delay(&(0..8 * PAGE), SIZE), REPETITION_TIME);
+        // The truncating thread reads only after the kernel has lowered the size.
+        pages.begin_read(0..PAGE, PAGE, 2);
+        assert_eq!(pages.truncation_delay(&(0..PAGE), SIZE), Duration::ZERO);
+        tokio::time::advance(REPETITION_TIME).await;
+        assert_eq!(pages.truncation_delay(&(0..8 * PAGE), SIZE), Duration::ZERO);
+        assert_eq!(pages.judge(&(0..8 * PAGE), SIZE), Verdict::Answer);
         assert!(pages.holds_notifications(2 * PAGE));
     }
 

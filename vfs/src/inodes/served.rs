@@ -4,6 +4,7 @@
 //! files are read whole or not at all, and then one flag says everything.
 
 use super::{Dentry, Inode, InodeSnapshot, LOST, Namespace, READ, STALE};
+use crate::pending::ObjectIdentity;
 use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_client::peers::FileRef;
@@ -54,6 +55,10 @@ pub struct Served {
     /// Whether only its content has identified the object under a new key. It may be another file,
     /// so its readers must see no later version.
     pub may_be_twin: bool,
+    /// Whether more was served than has witnesses.
+    pub is_incomplete: bool,
+    /// The identity of an object, which no listing has.
+    pub(crate) identity: Option<ObjectIdentity>,
 }
 
 impl Served {
@@ -105,14 +110,16 @@ impl Inode {
         let active = self.active();
         let file = Arc::new(file);
         let served = &mut *active.served.lock();
-        let step = |count: u64| count.div_ceil(WITNESSES_MAX).max(1) as usize;
-        let indexes = if served.is_empty() && self.was_read() {
-            let count = file.size.div_ceil(SEGMENT);
-            Vec::from_iter((0..count).rev().step_by(step(count)))
+        let is_whole = served.is_empty() && self.was_read();
+        let count = if is_whole { file.size.div_ceil(SEGMENT) } else { std::mem::take(&mut served.recent_count) };
+        let step = count.div_ceil(WITNESSES_MAX).max(1) as usize;
+        served.is_incomplete |= step > 1;
+        let indexes = if is_whole {
+            Vec::from_iter((0..count).rev().step_by(step))
         } else {
             let bits = |(at, word): (u64, u64)| (0..64).filter(move |n| word >> n & 1 == 1).map(move |n| at * 64 + n);
             let all = std::mem::take(&mut served.recent).into_iter().flat_map(bits);
-            all.rev().step_by(step(std::mem::take(&mut served.recent_count))).collect()
+            all.rev().step_by(step).collect()
         };
         for start in indexes.into_iter().map(|index| index * SEGMENT) {
             let end = file.size.min(start + SEGMENT);
@@ -183,6 +190,17 @@ impl Namespace {
         inode.state.write().set(node, stamp);
         self.record(inode);
         true
+    }
+
+    /// Like [`Namespace::advance`], whatever has been served. The caller must drop the pages.
+    pub fn restart(&self, inode: &Inode, node: Node, stamp: Stamp) {
+        let _changing = self.changing();
+        let active = inode.active();
+        let mut served = active.served.lock();
+        *served = Served { identity: served.identity, ..Served::default() };
+        inode.note_rights(&inode.attr(), &node.attr);
+        inode.state.write().set(node, stamp);
+        self.record(inode);
     }
 
     /// Makes an inode of a read-write mount stand for `node`, which has taken its name `at`. The

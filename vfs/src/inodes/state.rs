@@ -155,7 +155,7 @@ impl ActiveState {
             && self.pages.lock().can_discard()
             && self.changes.lock().can_discard()
             && self.links.lock().is_empty()
-            && self.served.try_lock().is_some_and(|served| served.is_empty())
+            && self.served.try_lock().is_some_and(|served| served.is_empty() && served.identity.is_none())
             && self.moved_to.lock().is_none()
             && self.streams.lock().are_finished(size)
     }

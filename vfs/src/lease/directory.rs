@@ -20,10 +20,17 @@ use std::time::Duration;
 pub(super) struct HeldLease {
     pub(super) mode: Mode,
     pub(super) number: GrantNumber,
-    /// The number of grants that the mount had accepted when this lease began. It serves as a
-    /// logical timestamp, after which no other mount can have changed anything that the lease
-    /// covers.
-    pub(super) since: GrantCount,
+    pub(super) since: Tenure,
+}
+
+/// Since when no other mount can have changed anything that a lease covers.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Tenure {
+    /// The number of grants that the mount had accepted when the lease began.
+    pub(super) grants: GrantCount,
+    /// When the last change may have happened, as the grant has said. That can be long before the
+    /// lease began.
+    pub(super) quiet_from: Moment,
 }
 
 /// The progress of releasing a lease.
@@ -92,8 +99,8 @@ impl Lease {
         self.recall.as_ref().is_some_and(|r| !(r.keep_shared && mode == Mode::Shared))
     }
 
-    /// Returns the lease's `since` count if it can admit an operation in `mode`.
-    fn serves(&self, mode: Mode) -> Option<GrantCount> {
+    /// Returns the lease's tenure if it can admit an operation in `mode`.
+    fn serves(&self, mode: Mode) -> Option<Tenure> {
         self.held.filter(|h| h.mode.covers(mode) && !self.refuses(mode)).map(|h| h.since)
     }
 }
@@ -152,7 +159,7 @@ impl DirLeases {
     }
 
     /// Returns since when a usable lease covers `want`, if one does.
-    pub(super) fn cover(&self, want: &LeaseSpec) -> Option<GrantCount> {
+    pub(super) fn cover(&self, want: &LeaseSpec) -> Option<Tenure> {
         let Scope::File(_, file) = &want.scope else { return self.lease.serves(want.mode) };
         let own = self.files.get(file);
         if own.is_some_and(|l| l.refuses(want.mode)) {

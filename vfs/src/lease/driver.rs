@@ -50,6 +50,8 @@ const RENAME_TIMEOUT: Duration = Duration::from_secs(5);
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent flushes and invalidations.
 const CONCURRENT_RECALLS: usize = 64;
+/// How long the masters must be unreachable to count as away. An election is usually over by then.
+const AWAY_AFTER: Duration = Duration::from_secs(2);
 
 /// The data that leases protect: the caches of this process and the kernel, and unflushed changes.
 #[async_trait]
@@ -77,7 +79,7 @@ pub trait LeasedCache: Send + Sync + 'static {
     /// Runs once it is certain that the masters have ended a session, and were not just away.
     async fn session_ended(&self) {}
     /// Invalidates everything, because the session has ended. This is called a second time if
-    /// operations of that session were still running.
+    /// operations of that session were still running, and after [`Leases::falls_back`].
     async fn invalidate_all(&self);
 }
 
@@ -93,9 +95,19 @@ struct DriverState {
     /// Whether this process has ever had one.
     had_session: bool,
     closed: bool,
+    /// Since when the mount has been trying to reach a leader.
+    unreachable_since: Option<Instant>,
+    /// Whether anything may have been cached without a lease.
+    has_fallen_back: bool,
     /// The scopes that were recalled before this process had asked for the leases that it has
     /// inherited, each with whether it has been flushed. `None` once it has them all.
     inherited: Option<HashMap<Scope, bool>>,
+}
+
+impl DriverState {
+    fn are_masters_away(&self) -> bool {
+        self.unreachable_since.is_some_and(|since| since.elapsed() >= AWAY_AFTER)
+    }
 }
 
 /// Carries the session and its locks from one mount process to the next.
@@ -110,6 +122,8 @@ pub struct Succession {
     pub journal: Arc<Journal>,
     /// The locks that the previous process held.
     pub locks: Vec<InheritedLocks>,
+    /// Whether the previous process has had no session, and so has let the kernel cache by the TTL.
+    pub has_unleased_cache: bool,
 }
 
 struct LeaseDriver {
@@ -152,6 +166,7 @@ impl Leases {
         tasks: &TaskGroup,
         succession: Option<Succession>,
     ) -> Leases {
+        let has_fallen_back = succession.as_ref().is_some_and(|s| s.has_unleased_cache);
         let (last, stand_in, keep, journal, locks) = match succession {
             Some(s) => (s.last, s.stand_in, Some(s.keep), Some(s.journal), s.locks),
             None => (None, None, None, None, Vec::new()),
@@ -167,6 +182,8 @@ impl Leases {
             session: None,
             had_session: false,
             closed: false,
+            unreachable_since: None,
+            has_fallen_back,
             inherited: None,
         };
         let (hints, hinted) = mpsc::channel(HINT_QUEUE_LEN);
@@ -214,7 +231,7 @@ impl Leases {
             stand_in.begin_cleanup();
         }
         match self.shared.last {
-            None => self.shared.link.open(),
+            None => self.shared.open_session(&mut self.shared.inner.lock()),
             Some((_, incarnation)) => self.shared.feed(&mut self.shared.inner.lock(), Event::Inherited { incarnation }),
         }
     }
@@ -255,22 +272,41 @@ impl Leases {
 
     /// Returns a guard if the lease is already held. Never waits or sends a request.
     pub fn try_guard(&self, need: &LeaseSpec) -> Option<LeaseGuard> {
-        self.try_guard_since(need, None)
-    }
-
-    /// Like [`Leases::try_guard`], but also checks that data cached earlier is still valid. `since`
-    /// is the value of [`LeaseGuard::grants`] when the data was cached. The lease must have been
-    /// held continuously from then on.
-    pub fn try_guard_since(&self, need: &LeaseSpec, since: Option<GrantCount>) -> Option<LeaseGuard> {
         let mut inner = self.shared.inner.lock();
         if inner.closed {
             return None;
         }
         let lease = inner.table.try_admit(self.shared.now(), need)?;
-        let is_known = since.is_none_or(|n| lease.since <= n);
-        let guard = self.quick_guard(&inner, lease);
-        drop(inner);
-        is_known.then_some(guard)
+        Some(self.quick_guard(&inner, lease))
+    }
+
+    /// Like [`Leases::try_guard`], but also checks that data cached earlier is still valid. `since`
+    /// is the value of [`LeaseGuard::grants`] when the data was cached. The lease must have been
+    /// held continuously from then on.
+    pub fn try_guard_since(&self, need: &LeaseSpec, since: GrantCount) -> Option<LeaseGuard> {
+        self.try_guard(need).filter(|guard| guard.was_held_at(since))
+    }
+
+    /// Returns whether the masters are away and the session has ended. The caller may then cache
+    /// without leases, and the next session begins with [`LeasedCache::invalidate_all`].
+    pub(crate) fn falls_back(&self) -> bool {
+        let mut inner = self.shared.inner.lock();
+        let falls_back = inner.session.is_none() && inner.are_masters_away();
+        inner.has_fallen_back |= falls_back;
+        falls_back
+    }
+
+    /// Waits until the masters are away. The session may last a little longer.
+    pub(crate) async fn await_absence(&self) {
+        while !self.shared.inner.lock().are_masters_away() {
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    /// Returns for how long no lease in the directory `key` has been granted or used.
+    pub(crate) fn unused_for(&self, key: &DirKey) -> Duration {
+        let used = self.shared.inner.lock().table.last_use(key);
+        used.map_or(Duration::ZERO, |used| self.shared.now().saturating_sub(used))
     }
 
     fn quick_guard(&self, DriverState { table, .. }: &DriverState, lease: LeaseUse) -> LeaseGuard {
@@ -382,6 +418,11 @@ impl LeaseDriver {
         at.saturating_duration_since(self.base)
     }
 
+    fn open_session(&self, inner: &mut DriverState) {
+        inner.unreachable_since.get_or_insert_with(Instant::now);
+        self.link.open();
+    }
+
     fn feed(self: &Arc<Self>, inner: &mut DriverState, event: Event) {
         let mut effects = Vec::new();
         inner.table.on(self.now(), event, &mut effects);
@@ -425,7 +466,7 @@ impl LeaseDriver {
                         self.locks.doubt();
                     }
                     if !inner.closed {
-                        self.link.open();
+                        self.open_session(inner);
                     }
                 }
             }
@@ -529,6 +570,11 @@ impl LeaseDriver {
         let event = match news {
             LinkEvent::Opened { session, incarnation, welcome, sent, resumed } => {
                 inner.session = Some((session, incarnation));
+                inner.unreachable_since = None;
+                if std::mem::take(&mut inner.has_fallen_back) {
+                    let cache = self.cache.clone();
+                    self.tasks.spawn(async move { cache.invalidate_all().await });
+                }
                 if let Some(keep) = &self.keep {
                     keep(session, incarnation);
                 }
@@ -553,7 +599,12 @@ impl LeaseDriver {
                 inner.table.set_timings(welcome.times());
                 Event::SessionUp { incarnation, term: welcome.term, sent: self.moment(sent) }
             }
+            LinkEvent::Disconnected => {
+                inner.unreachable_since.get_or_insert_with(Instant::now);
+                return;
+            }
             LinkEvent::Renewed { incarnation, term, sent } => {
+                inner.unreachable_since = None;
                 Event::Renewed { incarnation, term, sent: self.moment(sent) }
             }
             LinkEvent::Refused { incarnation } => Event::SessionRefused { incarnation },

@@ -18,13 +18,14 @@
 //!
 //! Nothing here blocks. Each step ends with an event that starts the next one.
 
-use super::directory::{DirLeases, DirLeasesKey, HeldLease, Recall};
+use super::directory::{DirLeases, DirLeasesKey, HeldLease, Recall, Tenure};
 use super::event::{Effect, InvalidationTarget, RecallId};
 use super::table::LeaseTable;
 use efc_common::lease::{
     FileKey, GrantNumber, LeaseNotice, LeaseRequest, LeaseSpec, Mode, Moment, RefusalReason, RequestId, Scope,
 };
 use std::collections::HashSet;
+use std::time::Duration;
 
 /// A grant received from the leader.
 struct Grant {
@@ -33,6 +34,7 @@ struct Grant {
     number: GrantNumber,
     exceptions: Vec<FileKey>,
     unflushed: Vec<FileKey>,
+    quiet: Duration,
     /// Whether the grant matches a request that was still pending.
     requested: bool,
 }
@@ -40,12 +42,12 @@ struct Grant {
 impl LeaseTable {
     pub(super) fn on_notice(&mut self, now: Moment, notice: LeaseNotice, out: &mut Vec<Effect>) {
         match notice {
-            LeaseNotice::Grant { request, requested: asked, scope, mode, number, exceptions, unflushed }
+            LeaseNotice::Grant { request, requested: asked, scope, mode, number, exceptions, unflushed, quiet }
                 if number.term() == self.term =>
             {
                 let key = DirLeasesKey::of(&scope);
                 let requested = self.resolve_requests(request, &asked);
-                self.on_grant(now, Grant { scope, mode, number, exceptions, unflushed, requested }, out);
+                self.on_grant(now, Grant { scope, mode, number, exceptions, unflushed, quiet, requested }, out);
                 self.confirm();
                 self.wake(now, &key, out);
                 self.enforce_lease_limit(now, out);
@@ -72,7 +74,7 @@ impl LeaseTable {
     }
 
     fn on_grant(&mut self, now: Moment, grant: Grant, out: &mut Vec<Effect>) {
-        let Grant { scope, mode, number, exceptions, unflushed, requested: answers } = grant;
+        let Grant { scope, mode, number, exceptions, unflushed, quiet, requested: answers } = grant;
         let key = DirLeasesKey::of(&scope);
         let dir_leases = self.dirs.entry(key.clone()).or_default();
         let over = dir_leases.obsolete_up_to(&scope);
@@ -88,7 +90,8 @@ impl LeaseTable {
             return self.tidy(&key);
         }
         self.grants.0 += 1;
-        let losing = dir_leases.accept(&scope, HeldLease { mode, number, since: self.grants }, exceptions);
+        let since = Tenure { grants: self.grants, quiet_from: now.saturating_sub(quiet) };
+        let losing = dir_leases.accept(&scope, HeldLease { mode, number, since }, exceptions);
         dir_leases.used = now;
         dir_leases.lease_mut(&scope).used = now;
         if had.is_none() {

@@ -13,11 +13,11 @@
 //! next directory. Without pinning, two mounts that rename between directories A and B could starve
 //! each other. Each would lose A while it waits for B, and then lose B while it waits for A.
 
-use super::directory::{DirLeases, DirLeasesKey, PendingRequest};
+use super::directory::{DirLeases, DirLeasesKey, PendingRequest, Tenure};
 use super::event::{Admission, AdmissionFailure, Effect, Event, InvalidationTarget, OpId, RecallId};
 use crate::validity::GrantCount;
 use efc_common::id::{Incarnation, SourceId};
-use efc_common::lease::{LeaseRequest, LeaseSpec, LeaseTimings, Mode, Moment, RequestId, Scope};
+use efc_common::lease::{DirKey, LeaseRequest, LeaseSpec, LeaseTimings, Mode, Moment, RequestId, Scope};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
@@ -60,8 +60,7 @@ impl Default for TableConfig {
 #[must_use = "a guard that is not passed to `done` blocks recalls"]
 pub struct LeaseUse {
     want: LeaseSpec,
-    /// The grant count at which the lease began. No other mount can have changed the scope since.
-    pub(super) since: GrantCount,
+    pub(super) since: Tenure,
     generation: u64,
 }
 
@@ -238,6 +237,11 @@ impl LeaseTable {
         self.dirs.get(&DirLeasesKey::of(scope)).and_then(|r| r.lease(scope)).is_some_and(|l| l.held.is_some())
     }
 
+    /// Returns when a lease in the directory `key` was last granted or used.
+    pub(super) fn last_use(&self, key: &DirKey) -> Option<Moment> {
+        Some(self.dirs.get(&DirLeasesKey { key: key.clone(), is_dir: true })?.used)
+    }
+
     /// Returns the numbers of leases and operations.
     pub fn counts(&self) -> Counts {
         let running = self.running + self.running_old + self.bypassing.values().flatten().count();
@@ -254,7 +258,7 @@ impl LeaseTable {
     }
 
     /// Returns a guard for `need` without checking that a lease covers it.
-    pub(super) fn use_lease(&mut self, now: Moment, need: &LeaseSpec, since: GrantCount) -> Option<LeaseUse> {
+    pub(super) fn use_lease(&mut self, now: Moment, need: &LeaseSpec, since: Tenure) -> Option<LeaseUse> {
         let dir_leases = self.dirs.get_mut(&DirLeasesKey::of(&need.scope))?;
         dir_leases.count(now, need, true);
         dir_leases.used = now;
@@ -359,7 +363,7 @@ impl LeaseTable {
             return None;
         }
         let dir_leases = self.dirs.get_mut(key)?;
-        let covers: Option<Vec<GrantCount>> = needs.iter().map(|n| dir_leases.cover(n)).collect();
+        let covers: Option<Vec<Tenure>> = needs.iter().map(|n| dir_leases.cover(n)).collect();
         dir_leases.used = now;
         needs.iter().zip(covers?).map(|(need, since)| self.use_lease(now, need, since)).collect()
     }

@@ -59,6 +59,7 @@ impl TableFixture {
         let asked = scope.clone();
         self.notify(LeaseNotice::Grant {
             unflushed: vec![],
+            quiet: Duration::ZERO,
             request: RequestId(request),
             requested: asked,
             scope,
@@ -268,6 +269,7 @@ fn leases_keep_their_old_expiry_until_a_new_leader_confirms_them() {
     let asked = scope.clone();
     s.notify(LeaseNotice::Grant {
         unflushed: vec![],
+        quiet: Duration::ZERO,
         request,
         requested: asked,
         scope,

@@ -129,8 +129,7 @@ impl Vfs {
         let name = Bytes::copy_from_slice(name);
         let to = to.map(|(value, flags)| (Bytes::copy_from_slice(value), flags));
         let thread = by.pid;
-        self.shared.note_author(by, node, b"");
-        self.shared.change_once(by, "setxattr", node, move |s, inode, request| async move {
+        self.shared.change_once(by, "setxattr", (node, b""), move |s, inode, request| async move {
             if let Some(change) = s.as_mode(&inode, thread, &name, to.as_ref().map(|(value, _)| value)).await? {
                 return Ok(((), s.edits.set_attr(&inode, thread, change, None, request).await?.1));
             }

@@ -48,12 +48,13 @@ impl FsCore {
         })
     }
 
-    /// Like [`FsCore::dispatch`], for a change that must not run twice if it is resent.
+    /// Like [`FsCore::dispatch`], for a change that must not run twice if it is resent. It
+    /// changes `name` in the directory `node`, or `node` itself if `name` is empty.
     pub(crate) fn change_once<T, F>(
         self: &Arc<Self>,
         by: &Caller,
         operation: &'static str,
-        node: u64,
+        (node, name): (u64, &[u8]),
         work: impl FnOnce(Arc<FsCore>, Arc<Inode>, TrackedRequest) -> F + Send + 'static,
     ) -> Answer<T>
     where
@@ -61,8 +62,11 @@ impl FsCore {
         F: Future<Output = Result<(T, RequestGuards)>> + Send + 'static,
     {
         let request = self.handover.track(by);
+        self.note_author(by, node, name);
+        let news = self.begin_news(node, name);
         let by = *by;
         self.dispatch(operation, node, move |s, inode| async move {
+            let _news = news;
             s.source.users().check_path(&inode).await?;
             let lane = s.lane_of(&by, &inode);
             lane.run(work(s, inode, request)).await

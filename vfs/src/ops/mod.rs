@@ -98,6 +98,8 @@ pub(crate) struct FsCore {
     recalls: Arc<Recalls>,
     /// `None` without `writeback`.
     authors: Option<Authors>,
+    /// `None` if no tenant can be watching.
+    unreported: Option<leases::news::Unreported>,
     open_dirs: Mutex<HashMap<u64, readdir::OpenDir>>,
     /// The share of the memory budget for names (see `budget.rs`).
     names_bytes: AtomicU64,

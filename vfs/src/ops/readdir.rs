@@ -119,7 +119,7 @@ impl FsCore {
         let is_whole = open.start == 0;
         let stamp = listing.stamp();
         let is_outdated = dir.dir.as_ref().is_some_and(|state| state.outdates(stamp));
-        let mut guards = self.leasing.try_guard_names_since(dir, stamp.grants);
+        let mut guards = self.leasing.try_guard_names_since(dir, stamp);
         if is_outdated {
             guards = None;
         }

@@ -70,7 +70,7 @@ impl Vfs {
             }
             let guards = s.meta.guard_lookup(&dir, &name).await?;
             let mut found = s.meta.look_up(&dir, &name, &guards).await?;
-            if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.stamp.grants) {
+            if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.stamp) {
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
             }
             for _ in 0..VERSIONS_MAX {
@@ -127,11 +127,24 @@ impl Vfs {
         })
     }
 
+    /// Like [`Vfs::getattr`], for a kernel, which also asks in order to open a file.
+    /// [`Kind::Stale`] then asks for a new lookup.
+    pub fn getattr_by(&self, by: &Caller, node: u64) -> Answer<AttrOut> {
+        let s = &self.shared;
+        let Some(inode) = s.namespace.get(node).filter(|inode| s.meta.unread.is_in_doubt(inode)) else {
+            return self.getattr(node);
+        };
+        let thread = by.pid;
+        s.dispatch("getattr", inode.id, move |s, inode| async move {
+            s.check_before_open(&inode, thread).await?;
+            s.versions.getattr(&inode).await
+        })
+    }
+
     /// Changes attributes. `fh` is the handle if the call was made on an open file.
     pub fn setattr(&self, by: &Caller, node: u64, change: Change, fh: Option<u64>) -> Answer<AttrOut> {
         let thread = by.pid;
-        self.shared.note_author(by, node, b"");
-        self.shared.change_once(by, "setattr", node, move |s, inode, request| async move {
+        self.shared.change_once(by, "setattr", (node, b""), move |s, inode, request| async move {
             let handle = fh.and_then(|fh| s.files.get(fh).ok());
             // After a failed direct write, the kernel truncates the file to the size that it last
             // knew (`fuse_do_truncate`). That would cut off what other mounts have written since.
@@ -161,6 +174,7 @@ impl Vfs {
 
     /// Creates a node of any kind without opening it. The entry counts as a lookup.
     pub fn make(&self, by: &Caller, parent: u64, name: &[u8], new: NewNode) -> Answer<EntryOut> {
+        let at = (parent, name);
         let name = Bytes::copy_from_slice(name);
         let umask = by.umask;
         let operation = match new.kind {
@@ -168,22 +182,18 @@ impl Vfs {
             NewKind::Symlink(_) => "symlink",
             _ => "mknod",
         };
-        self.shared.note_author(by, parent, &name);
-        self.shared.change_once(by, operation, parent, move |s, dir, request| async move {
+        self.shared.change_once(by, operation, at, move |s, dir, request| async move {
             s.edits.create_node(NameInDir { dir, name }, new, umask, request).await
         })
     }
 
     /// Removes an empty directory if `is_dir` is set, and otherwise any other node.
     pub fn remove(&self, by: &Caller, parent: u64, name: &[u8], is_dir: bool) -> Answer<()> {
+        let at = (parent, name);
         let name = Bytes::copy_from_slice(name);
-        self.shared.note_author(by, parent, &name);
-        self.shared.change_once(
-            by,
-            if is_dir { "rmdir" } else { "unlink" },
-            parent,
-            move |s, dir, request| async move { s.edits.remove(NameInDir { dir, name }, is_dir, request).await },
-        )
+        self.shared.change_once(by, if is_dir { "rmdir" } else { "unlink" }, at, move |s, dir, request| async move {
+            s.edits.remove(NameInDir { dir, name }, is_dir, request).await
+        })
     }
 
     /// Renames an entry. `from` and `to` are each a directory and a name in it.
@@ -209,7 +219,9 @@ impl Vfs {
         let new_parent = to.0;
         let new_name = Bytes::copy_from_slice(to.1);
         self.shared.note_mover(by, from, to);
-        self.shared.change_once(by, "rename", from.0, move |s, dir, request| async move {
+        let news = self.shared.begin_news(to.0, to.1);
+        self.shared.change_once(by, "rename", from, move |s, dir, request| async move {
+            let _news = news;
             let to = NameInDir { dir: s.inode(new_parent)?, name: new_name };
             s.source.users().check_path(&to.dir).await?;
             s.edits.rename(NameInDir { dir, name }, to, mode, expected, request).await
@@ -220,7 +232,9 @@ impl Vfs {
     pub fn link(&self, by: &Caller, node: u64, parent: u64, name: &[u8]) -> Answer<EntryOut> {
         let name = Bytes::copy_from_slice(name);
         self.shared.note_author(by, parent, &name);
-        self.shared.change_once(by, "link", node, move |s, inode, request| async move {
+        let news = self.shared.begin_news(parent, &name);
+        self.shared.change_once(by, "link", (node, b""), move |s, inode, request| async move {
+            let _news = news;
             let at = NameInDir { dir: s.inode(parent)?, name };
             s.source.users().check_path(&at.dir).await?;
             s.edits.link(&inode, at, request).await
@@ -271,7 +285,7 @@ impl Vfs {
                 let stamp = open.listing.stamp();
                 offset > 0
                     || s.directories.is_current(&dir, stamp.asked)
-                        && s.leasing.try_guard_names_since(&dir, stamp.grants).is_some()
+                        && s.leasing.try_guard_names_since(&dir, stamp).is_some()
             };
             if let Some(open) = open.as_ref().filter(|open| open.covers(offset)).filter(current) {
                 let guards = s.fill_page(&dir, open, offset, &mut page);
@@ -326,11 +340,11 @@ impl Vfs {
     /// Creates a file and opens it with the `flags` of `open(2)`. The entry counts as a lookup. If
     /// the name exists and `O_EXCL` is not set, [`Kind::Stale`] asks for a new lookup.
     pub fn create(&self, by: &Caller, parent: u64, name: &[u8], new: NewNode, flags: i32) -> Answer<CreateOut> {
+        let at = (parent, name);
         let name = Bytes::copy_from_slice(name);
         let umask = by.umask;
         let how = self.opening(by, flags);
-        self.shared.note_author(by, parent, &name);
-        self.shared.change_once(by, "create", parent, move |s, dir, request| async move {
+        self.shared.change_once(by, "create", at, move |s, dir, request| async move {
             s.edits.create(NameInDir { dir, name }, new, umask, how, request).await
         })
     }
@@ -489,7 +503,10 @@ impl Vfs {
 
     /// Makes a file's writes durable.
     pub fn fsync(&self, node: u64, fh: u64, data_only: bool) -> Answer<()> {
-        self.shared.dispatch("fsync", node, move |s, _| async move { s.io.sync(&*s.files.get(fh)?, data_only).await })
+        self.shared.dispatch("fsync", node, move |s, _| async move {
+            let _news = s.begin_news(node, b"");
+            s.io.sync(&*s.files.get(fh)?, data_only).await
+        })
     }
 
     /// Handles the close of one descriptor of `fh`, which ends the POSIX locks of `lock_owner`.
@@ -508,6 +525,8 @@ impl Vfs {
             return self.release_read_only(fh);
         }
         Answer::later(&self.shared, None, |s| async move {
+            let writer = s.files.get(fh).ok().filter(|handle| handle.writes());
+            let _news = writer.map(|handle| s.begin_news(handle.inode.id, b""));
             s.locks.unlock_handle(fh).await;
             s.io.release(fh).await;
             Ok(Held::new((), RequestGuards::none()))

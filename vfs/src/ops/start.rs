@@ -11,12 +11,14 @@ use super::data::reads::Reads;
 use super::data::uploads::WritePath;
 use super::data::versions::Versions;
 use super::leases::freshness::{LeaseContext, Leasing};
+use super::leases::readers;
 use super::leases::recall::Recalls;
 use super::leases::renamed::RenameChannel;
 use super::meta::Metadata;
 use super::meta::acls::AclCache;
 use super::meta::directory::Directories;
 use super::meta::links::Links;
+use super::meta::unread::UnreadFiles;
 use super::names::change::Edits;
 use super::names::defer::Deferrals;
 use super::names::quota::Quota;
@@ -89,7 +91,7 @@ impl Vfs {
         };
         if let Some(volumes) = &volumes {
             // Quotas must be known before the first write. Readers need not wait for the masters.
-            let waits = config.read_write || state.is_none() || config.consistency.is_strict();
+            let waits = config.read_write || state.is_none() || config.needs_masters();
             start_volumes(volumes, waits, keeper.as_deref(), tasks).await?;
         }
         let mut namespace = match &state {
@@ -126,20 +128,29 @@ impl Vfs {
             changes,
         };
         let locks = state.iter().flat_map(|s| &s.locks).map(InheritedLocks::new).collect::<Result<_>>()?;
-        let succession = failover.as_ref().map(|f| f.succession(last, stand_in, locks));
+        let succession = failover.as_ref().map(|f| f.succession(last, stand_in, locks, state.is_some()));
         let base =
             Base { namespace, source, writes, volumes, failover, downstream, reader, ahead_max, traces, attributes };
         let shared = Arc::new_cyclic(|shared: &Weak<FsCore>| {
             let leases = lessor.map(|(master, who)| {
                 let holder = Arc::new(shared.clone());
                 let opens = config.open_lease_space(&origin, base.source.origin());
-                let table = TableConfig { opens, ..TableConfig::default() };
+                let table = match config.read_write {
+                    true => TableConfig { opens, ..TableConfig::default() },
+                    false => readers::table_config(config.consistency.ttl()),
+                };
                 let leases = Leases::start(master.clone(), who, table, holder, tasks, succession);
                 LeaseContext::new(leases, &base.source, config, &origin, RenameChannel::new(master, &origin))
             });
             FsCore::new(base, leases, config, &origin, shares, tasks.clone())
         });
         shared.writes.changes.begin(Box::new(Arc::downgrade(&shared)));
+        if config.tells_changes {
+            tasks.spawn(FsCore::tell_changes(Arc::downgrade(&shared), masters()?.0.clone(), origin.spec.clone()));
+        }
+        if config.watches_changes {
+            tasks.spawn(FsCore::watch_changes(Arc::downgrade(&shared), masters()?.0.clone(), origin.spec.clone()));
+        }
         if let Some(((master, _), leasing)) = cluster.masters.zip(shared.leasing.any())
             && config.write_replicas > 0
         {
@@ -167,8 +178,13 @@ impl Vfs {
         if let Some(leasing) = shared.leasing.any() {
             leasing.leases.begin(shared.recovery.unflushed_leases());
         }
-        if !self.is_read_only() {
+        if self.is_read_only() {
+            shared.tasks.spawn(FsCore::expire_unread_files(Arc::downgrade(shared)));
+        } else {
             shared.tasks.spawn(FsCore::maintain_open_files(Arc::downgrade(shared)));
+        }
+        if shared.leasing.of_reader().is_some() {
+            shared.tasks.spawn(Locks::release_unwatched(Arc::downgrade(&shared.locks)));
         }
     }
 
@@ -274,9 +290,11 @@ impl FsCore {
         };
         let (.., for_links) = shares.split_attributes();
         let links = Links::new(for_links);
-        let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls, links }
+        let is_writable = origin.tree.is_some() || origin.spec.kind.is_object_store();
+        let may_change = is_writable && config.consistency != Consistency::Immutable && !source.is_index();
+        let unread = UnreadFiles::new(!config.read_write && may_change);
+        let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls, links, unread }
             uses namespace, source, files, directories, ttl, tasks, writes, leasing, handover, kernel);
-        let locks = part!(Locks {} uses source, files, writes, leasing, kernel, meta);
         let silly = part!(SillyDirs { state: Default::default(), unordered: origin.tree.clone() }
             uses namespace, source, files, ttl, handover);
         let recovery = part!(Recovery { left: Default::default() }
@@ -286,6 +304,7 @@ impl FsCore {
         let nas = direct.and_then(|o| o.tree.clone());
         let objects = direct.and_then(|o| o.objects.clone());
         let versions = part!(Versions { nas, objects } uses source, kernel, meta, reads);
+        let locks = part!(Locks {} uses source, files, writes, leasing, kernel, meta, versions);
         let (obstacle, credit) = passthrough::terms(config, origin);
         let credit = credit.into();
         let refusal = Default::default();
@@ -301,7 +320,7 @@ impl FsCore {
             uses namespace, source, files, directories, writes, quota, leasing, handover, kernel, locks, meta, silly,
             recovery, io, deferrals);
         let recalls = part!(Recalls {}
-            uses namespace, source, files, writes, leasing, handover, kernel, meta, silly);
+            uses namespace, source, files, writes, leasing, handover, kernel, meta, silly, versions);
         FsCore {
             runtime,
             tasks,
@@ -325,6 +344,7 @@ impl FsCore {
             edits,
             recalls,
             authors,
+            unreported: config.tells_changes.then(Default::default),
             open_dirs: Mutex::default(),
             names_bytes: shares.names.into(),
         }

@@ -618,7 +618,7 @@ impl Notifier {
                     cached.until = Instant::now();
                 }
             }
-            Notification::Prune { .. } => {}
+            Notification::Prune { .. } | Notification::DropEntry { .. } => {}
         }
     }
 }

@@ -3,11 +3,12 @@
 use super::LeaseDriver;
 use crate::lease::event::{Admission, Event, OpId};
 use crate::lease::table::LeaseUse;
-use crate::validity::GrantCount;
+use crate::validity::{Floor, GrantCount};
 use efc_common::Result;
 use efc_common::lease::{Moment, Scope};
 use std::sync::Arc;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// Whether a guard came from the fast path or from a queued operation.
 pub(super) enum GuardKind {
@@ -94,6 +95,21 @@ impl LeaseGuard {
     /// Returns the mount's grant count at the time when the guard was issued.
     pub fn grants(&self) -> GrantCount {
         self.grants
+    }
+
+    /// Returns whether the lease of a guard from [`super::Leases::try_guard`] has been held since
+    /// the mount had accepted that many `grants`.
+    pub fn was_held_at(&self, grants: GrantCount) -> bool {
+        matches!(&self.kind, GuardKind::Quick(Some(lease)) if lease.since.grants <= grants)
+    }
+
+    /// Returns the floor of the facts for which such a guard's lease vouches, although they may be
+    /// older than the lease. The leader has said that nobody has changed them since.
+    pub fn floor(&self) -> Floor {
+        match &self.kind {
+            GuardKind::Quick(Some(lease)) => Some(self.shared.base + lease.since.quiet_from).into(),
+            _ => Some(Instant::now()).into(),
+        }
     }
 
     /// Returns whether the guard's leases are still valid, so that data read under them may be

@@ -6,11 +6,13 @@
 //!
 //! Read-only handles skip FLUSH, because most are never locked (see
 //! [`Opening::needs_flush`](super::open::Opening::needs_flush)). If a process does lock one, the
-//! lock tracker polls its descriptor to detect the close.
+//! lock tracker polls its descriptor to detect the close. A read-only mount has no handles at all
+//! (see `reader_locks.rs`).
 
 use super::open::OpenFiles;
 use super::pages::KernelView;
 use super::uploads::WritePath;
+use super::versions::Versions;
 use crate::errors::unless_gone;
 use crate::inodes::Inode;
 use crate::lock::Requester;
@@ -31,11 +33,15 @@ pub(crate) struct Locks {
     pub(crate) leasing: Arc<Leasing>,
     pub(crate) kernel: Arc<KernelView>,
     pub(crate) meta: Arc<Metadata>,
+    pub(crate) versions: Arc<Versions>,
 }
 
 impl Locks {
     /// Finds the identity of a file for locking, which survives its renames.
     async fn identify(&self, inode: &Arc<Inode>, fh: u64) -> Result<LockFile> {
+        if !self.meta.namespace.follows() {
+            return self.identify_version(inode).await;
+        }
         // A file that has been locked must not turn into another.
         inode.note_read();
         // Other mounts know a new file only by the identity that the server gives it.
@@ -50,10 +56,13 @@ impl Locks {
             }
             None => (inode.locator(), Some(inode.attr().fileid).filter(|id| *id != 0)),
         };
-        let name = id.map_or_else(|| locator.to_vec(), |id| id.to_be_bytes().to_vec());
-        let file = LockFile::new(self.source.origin(), &name)?;
+        let file = self.name_file(&locator, id)?;
         self.files.set_lock_file(inode.id, (locator, file.clone()));
         Ok(file)
+    }
+
+    pub(super) fn name_file(&self, locator: &[u8], id: Option<u64>) -> Result<LockFile> {
+        LockFile::new(self.source.origin(), &id.map_or_else(|| locator.to_vec(), |id| id.to_be_bytes().to_vec()))
     }
 
     /// Returns the identity under which a file may be locked. A native rename changes that of an
@@ -61,11 +70,11 @@ impl Locks {
     fn lock_file(&self, inode: &Inode) -> Option<LockFile> {
         self.files.lock_file(inode).or_else(|| {
             let mut holders = self.leasing.strict.iter().flat_map(|b| b.leases.locks().holders());
-            holders.find(|(fh, _)| self.files.get(*fh).is_ok_and(|h| h.inode.id == inode.id)).map(|(_, file)| file)
+            holders.find(|(fh, _)| self.node_of(*fh) == Some(inode.id)).map(|(_, file)| file)
         })
     }
 
-    async fn requester(&self, inode: &Arc<Inode>, owner: u64, handle: u64, pid: u32) -> Result<Requester> {
+    pub(super) async fn requester(&self, inode: &Arc<Inode>, owner: u64, handle: u64, pid: u32) -> Result<Requester> {
         let file = match self.lock_file(inode) {
             Some(file) => file,
             None => self.identify(inode, handle).await?,
@@ -85,6 +94,9 @@ impl Locks {
         let lock = lock_from_range(range);
         let ask = async {
             let by = self.requester(inode, owner, fh, range.pid).await?;
+            if !self.meta.namespace.follows() {
+                self.release_ended(leasing.leases.locks());
+            }
             leasing.leases.locks().lock(&by, lock, WaitMode::Test).await
         };
         Ok(match tokio::time::timeout(leasing.timeout, ask).await {
@@ -119,6 +131,10 @@ impl Locks {
         let ask = async {
             let mut by = self.requester(inode, owner, fh, range.pid).await?;
             let lock = lock_from_range(range);
+            let wait_mode = if wait { WaitMode::Wait } else { WaitMode::Try };
+            if !self.meta.namespace.follows() {
+                return self.lock_as_reader(leasing.leases.locks(), (caller.pid, by), inode, lock, wait_mode).await;
+            }
             // Finding the kind of lock requires reading `/proc`, so do it only when it matters.
             let skips_flush = self.files.get(fh).is_ok_and(|handle| !handle.opening.needs_flush());
             if skips_flush || leasing.leases.locks().is_upgrade(&by, &lock) {
@@ -126,11 +142,11 @@ impl Locks {
                     Some(Locking::Process(descriptor)) => {
                         by.watched = if skips_flush { Some(descriptor) } else { None }
                     }
-                    Some(Locking::Flock) => by.release_first = leasing.leases.locks().is_upgrade(&by, &lock),
-                    Some(Locking::OpenFile) | None => {}
+                    Some(Locking::Flock(_)) => by.release_first = leasing.leases.locks().is_upgrade(&by, &lock),
+                    Some(Locking::OpenFile(_)) | None => {}
                 }
             }
-            leasing.leases.locks().lock(&by, lock, if wait { WaitMode::Wait } else { WaitMode::Try }).await
+            leasing.leases.locks().lock(&by, lock, wait_mode).await
         };
         let verdict = tokio::select! {
             verdict = ask => verdict?,

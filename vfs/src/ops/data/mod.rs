@@ -9,6 +9,8 @@ mod moved;
 pub(crate) mod open;
 pub(super) mod pages;
 pub(super) mod passthrough;
+mod proof;
+mod reader_locks;
 pub(super) mod reads;
 pub(super) mod set_id;
 pub(super) mod uploads;

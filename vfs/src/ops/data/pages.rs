@@ -130,6 +130,19 @@ impl LockedRead {
         matches!(verdict, Verdict::Refuse | Verdict::FlushFirst)
     }
 
+    /// Waits until the kernel cannot take a short reply for zeros, if this mount truncates the file.
+    async fn await_truncation(&self) {
+        loop {
+            let ended = self.kernel.page_activity.notified();
+            let size = self.inode.size();
+            let delay = self.active.pages.lock().truncation_delay(&self.range, size);
+            if delay.is_zero() {
+                return;
+            }
+            drop(timeout(delay, ended).await);
+        }
+    }
+
     /// Returns whether the drop must wait until the reply has been written.
     pub(crate) fn outlasts_reply(&self) -> bool {
         self.verdict == Some(Verdict::AnswerUndisturbed)
@@ -139,7 +152,7 @@ impl LockedRead {
 /// Calls `fetch` for the data of a READ, and returns it once the kernel can take it without harm.
 /// `locked` is `None` if the READ does not fill the page cache.
 ///
-/// A short reply can wait in [`LockedRead::must_repeat`], and the file can grow meanwhile. The
+/// A short reply can wait for the kernel, and the file can grow meanwhile. The
 /// kernel would show zeros in place of the new bytes, so the data is then fetched again.
 ///
 /// # Errors
@@ -153,6 +166,7 @@ pub(crate) async fn fetch_for_reply<T, Fetch: Future<Output = Result<T>>>(
         let data = fetch().await?;
         let Some(locked) = locked else { return Ok(data) };
         let size = locked.inode.size();
+        locked.await_truncation().await;
         if locked.must_repeat().await {
             return gone();
         }
@@ -170,6 +184,19 @@ impl Drop for LockedRead {
         if self.verdict != Some(Verdict::Answer) {
             self.kernel.page_activity.notify_waiters();
         }
+    }
+}
+
+/// A truncation on this mount, which ends with the drop.
+pub(crate) struct RunningTruncation<'a> {
+    kernel: &'a KernelView,
+    active: Arc<ActiveState>,
+}
+
+impl Drop for RunningTruncation<'_> {
+    fn drop(&mut self) {
+        self.active.pages.lock().end_truncation();
+        self.kernel.page_activity.notify_waiters();
     }
 }
 
@@ -456,11 +483,24 @@ impl KernelView {
         }
     }
 
-    /// Registers a READ that fills the pages of `range`. Returns `None` if there is no page cache.
-    pub(crate) fn begin_read(self: &Arc<Self>, inode: &Arc<Inode>, range: Range<u64>) -> Option<LockedRead> {
+    /// Makes short READs wait for the truncation that `thread` begins, until the result is dropped.
+    pub(crate) fn begin_truncation(&self, inode: &Inode, thread: u32) -> RunningTruncation<'_> {
+        let active = inode.active();
+        active.pages.lock().begin_truncation(thread);
+        RunningTruncation { kernel: self, active }
+    }
+
+    /// Registers a READ by `thread` that fills the pages of `range`. Returns `None` if there is no
+    /// page cache.
+    pub(crate) fn begin_read(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        range: Range<u64>,
+        thread: u32,
+    ) -> Option<LockedRead> {
         let page_bytes = self.downstream.abilities()?.page_bytes;
         let active = inode.active();
-        active.pages.lock().begin_read(range.clone(), page_bytes.into());
+        active.pages.lock().begin_read(range.clone(), page_bytes.into(), thread);
         Some(LockedRead { kernel: self.clone(), inode: inode.clone(), active, range, verdict: None })
     }
 

@@ -256,7 +256,7 @@ impl Reads {
         }
         let now = inode.current();
         let end = range.end.min(now.attr.size);
-        if range.start >= end || end < range.end && inode.active().pages.lock().may_be_too_large() {
+        if range.start >= end || end < range.end && inode.active().pages.lock().needs_judging() {
             return None;
         }
         if self.writes.changes.remembers(&now.locator, &now.version, range.start..end) {
@@ -291,7 +291,7 @@ impl FsCore {
         {
             return Answer::now(data, guards);
         }
-        let mut locked = if at.for_cache { self.kernel.begin_read(&inode, range.clone()) } else { None };
+        let mut locked = if at.for_cache { self.kernel.begin_read(&inode, range.clone(), call.0.thread) } else { None };
         Answer::later(self, Some(Call::new("read", inode.id)), |s| async move {
             let fetch = || async {
                 let read = s.reads.read_following(call, &inode, fh, range.clone(), at.for_cache).await;
@@ -331,7 +331,7 @@ impl FsCore {
                 (_, missed) => plan = Some(missed),
             }
         }
-        let mut locked = if for_cache { self.kernel.begin_read(&inode, wanted.clone()) } else { None };
+        let mut locked = if for_cache { self.kernel.begin_read(&inode, wanted.clone(), call.0.thread) } else { None };
         Answer::later(self, Some(Call::new("read", inode.id)), |s| async move {
             let fetch =
                 || s.versions.read(call, &inode, wanted.clone(), plan.take()).inspect_err(|e| log("read", &inode, e));

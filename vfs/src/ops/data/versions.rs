@@ -2,20 +2,17 @@
 //!
 //! A program has a file open, and another one changes it. Reads that miss the cache now fail at the
 //! origin, because they name the former version. Many such changes are harmless: a `chmod`, an
-//! append, or any change to a file that nobody has read yet.
+//! append, or a rename.
 //!
-//! The mount therefore compares the bytes that it has served with the origin's version. If they
-//! agree, the inode *advances* to that version, and its readers have seen nothing else. After a
-//! rewrite they differ, and uncached reads get ESTALE.
-//!
-//! A comparison may be only a sample. An inode that has advanced therefore gives up its name, so
-//! that the next `open` gets a new inode without old pages.
+//! The inode *advances* to the origin's version if `proof.rs` shows that its readers then see one
+//! whole file. Otherwise uncached reads get ESTALE. An inode that has advanced gives up its name,
+//! so that the next `open` gets a new inode without old pages.
 
 use super::pages::KernelView;
+use super::proof::Discovery;
 use super::reads::Reads;
 use crate::AttrOut;
 use crate::errors::{gone, unless_gone};
-use crate::inodes::ends::Fingerprint;
 use crate::inodes::served::{SEGMENT, Witness};
 use crate::inodes::{Inode, InodeSnapshot};
 use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
@@ -33,8 +30,6 @@ use efc_common::id::ContentId;
 use efc_common::lease::Mode;
 use efc_common::node::{Attr, Node};
 use efc_common::{Error, Kind, Result};
-use futures::{StreamExt, TryStreamExt, stream};
-use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,10 +39,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// How often a request starts again because its file has changed once more.
 pub(crate) const CHANGES_MAX: usize = 64;
-/// How many segments are compared if a file keeps growing, or if its size and mtime have stayed.
-const SAMPLE: usize = 16;
-const CONCURRENT_SEGMENTS: usize = 8;
-/// How long GETATTR waits for the origin without leases. Cached data must outlast an outage.
+/// How long GETATTR waits for the origin by default. Cached data must outlast an outage.
 pub(crate) const STAT_TIMEOUT: Duration = Duration::from_secs(2);
 const RECALL_POLL: Duration = Duration::from_millis(5);
 
@@ -90,11 +82,13 @@ impl Versions {
                 self.renew_version(inode, &old).await?;
                 continue;
             }
+            let how =
+                Discovery { is_copy: false, is_at_end: wanted.end >= old.attr.size, is_expected: !inode.is_fresh() };
             self.meta.expire_stale_inode(inode);
             // The lease keeps other mounts from changing the file again before it has been read.
             _guards = Some(self.guard(inode).await?);
             let is_log = attempt > 0 || active.served.lock().is_log;
-            if let Some(data) = Box::pin(self.catch_up(inode, &old, is_log.then_some(&wanted))).await? {
+            if let Some(data) = Box::pin(self.catch_up(inode, &old, how, is_log.then_some(&wanted))).await? {
                 return Ok(R::copied(vec![data]));
             }
         }
@@ -125,15 +119,17 @@ impl Versions {
         &self,
         inode: &Arc<Inode>,
         old: &InodeSnapshot,
+        how: Discovery,
         wanted: Option<&Range<u64>>,
     ) -> Result<Option<Bytes>> {
         if let Some(new) = self.successor(inode, old).await?
-            && let Some(data) = unless_gone(self.advance_to(inode, old, new, false, wanted).await)?
+            && let Some(data) = unless_gone(self.advance_to(inode, old, new, how, wanted).await)?
         {
             return Ok(data);
         }
+        let how = Discovery { is_copy: old.attr.fileid == 0, ..how };
         if let Some(moved) = self.find_moved(inode, old).await
-            && let Some(data) = unless_gone(self.advance_to(inode, old, moved, old.attr.fileid == 0, wanted).await)?
+            && let Some(data) = unless_gone(self.advance_to(inode, old, moved, how, wanted).await)?
         {
             return Ok(data);
         }
@@ -141,16 +137,16 @@ impl Versions {
         gone()
     }
 
-    /// Does the work of `catch_up` with the file `new`, which may be known as a copy of `old`.
+    /// Does the work of `catch_up` with the file `new`.
     async fn advance_to(
         &self,
         inode: &Arc<Inode>,
         old: &InodeSnapshot,
         new: Node,
-        is_copy: bool,
+        how: Discovery,
         wanted: Option<&Range<u64>>,
     ) -> Result<Option<Bytes>> {
-        inode.active().served.lock().may_be_twin |= is_copy;
+        inode.active().served.lock().may_be_twin |= how.is_copy;
         let has_grown =
             self.nas.is_some() && inode.identity.compare(old, &new).is_same_file() && new.attr.size > old.attr.size;
         let wanted = match wanted {
@@ -160,7 +156,7 @@ impl Versions {
         let whole = wanted.start / SEGMENT * SEGMENT..wanted.end.next_multiple_of(SEGMENT).min(new.attr.size);
         // The data comes first, so that the comparison vouches for it.
         let data = if whole.is_empty() { None } else { unless_gone(self.fetch(inode, &new, whole.clone()).await)? };
-        match unless_gone(self.advance(inode, &new, is_copy, Freshness::NONE.stamp()).await)? {
+        match unless_gone(self.advance(inode, &new, how, Freshness::NONE.stamp()).await)? {
             Some(true) => self.kernel.change_under_read(inode, old.attr.size).await,
             Some(false) => return gone(),
             None => return Ok(None),
@@ -179,9 +175,10 @@ impl Versions {
         let active = inode.active();
         let alone = active.following.lock().await;
         let guards = self.guard(inode).await?;
+        self.meta.leasing.confirm_attributes(inode);
         if guards.is_uncached() || !inode.is_fresh() {
             match self.look_for_growth(inode, guards.freshness.stamp()).await {
-                Err(e) if self.meta.leasing.strict.is_some() && !e.is(Kind::PermissionDenied) => return Err(e),
+                Err(e) if self.must_be_current() && !e.is(Kind::PermissionDenied) => return Err(e),
                 Err(e) => debug!(path = inode.path(), error = %e, "cannot tell whether a file has grown"),
                 Ok(()) => {}
             }
@@ -196,12 +193,17 @@ impl Versions {
         Ok((self.meta.attr_out(inode, &guards), guards))
     }
 
+    /// Returns whether the mount would rather wait or fail than show what it has cached.
+    fn must_be_current(&self) -> bool {
+        self.meta.leasing.strict.as_ref().is_some_and(|leasing| !leasing.outlasts_masters)
+    }
+
     async fn look_for_growth(&self, inode: &Arc<Inode>, stamp: Stamp) -> Result<()> {
         let mut old = inode.current();
         let is_strict = self.meta.leasing.strict.is_some();
         // A recall finds only the inode that has the name.
         let nameless = if is_strict { stamp.expired() } else { stamp };
-        let patience = if is_strict { Duration::MAX } else { STAT_TIMEOUT };
+        let patience = if self.must_be_current() { Duration::MAX } else { STAT_TIMEOUT };
         let mut attr = old.attr.clone();
         let mut is_current = false;
         for _ in 0..CHANGES_MAX {
@@ -220,7 +222,8 @@ impl Versions {
             }
             if new.attr.size > old.attr.size {
                 self.meta.expire_stale_inode(inode);
-                match unless_gone(self.advance(inode, &new, false, nameless).await)? {
+                let how = Discovery { is_copy: false, is_at_end: true, is_expected: true };
+                match unless_gone(self.advance(inode, &new, how, nameless).await)? {
                     Some(true) => return Ok(()),
                     Some(false) => break,
                     None => continue,
@@ -230,17 +233,22 @@ impl Versions {
                 attr = Attr { size: attr.size, mtime: attr.mtime, ..new.attr.clone() };
             }
             is_current = new.version == old.version && self.meta.shows_alike(&old.attr, &new.attr);
+            if is_current {
+                // A program that waits at the end of a file may be following a log.
+                self.identify_if_read(inode).await;
+            } else if is_strict {
+                self.meta.expire_stale_inode(inode);
+            }
             break;
         }
-        let named = inode.dentry().and_then(|d| self.meta.namespace.child(&d.parent, &d.name));
-        let has_name = is_current && !inode.is_stale() && named.is_some_and(|named| named.id == inode.id);
+        let has_name = is_current && self.meta.namespace.has_name(inode);
         inode.renew(&old.version, attr, if has_name { stamp } else { nameless });
         Ok(())
     }
 
     /// Guards the file's lease, which makes other mounts flush it. No recall of a read-only mount
     /// waits for pages, so this need not bypass one.
-    async fn guard(&self, inode: &Inode) -> Result<RequestGuards> {
+    pub(super) async fn guard(&self, inode: &Inode) -> Result<RequestGuards> {
         let needs = |b: &LeaseContext| Ok(Vec::from_iter(b.target(&self.meta.namespace, inode)?.spec(Mode::Shared)));
         for _ in 1..CHANGES_MAX {
             if let Some(guards) = Some(self.meta.acquire(&[], &needs).await?).filter(|guards| !guards.bypassing) {
@@ -267,87 +275,74 @@ impl Versions {
     ///
     /// # Errors
     /// Returns [`Kind::Stale`] if `new` is gone too, or the origin's error.
-    async fn advance(&self, inode: &Inode, new: &Node, is_copy: bool, stamp: Stamp) -> Result<bool> {
-        let old = inode.current();
+    async fn advance(&self, inode: &Arc<Inode>, new: &Node, how: Discovery, stamp: Stamp) -> Result<bool> {
+        let old_size = inode.size();
         let active = inode.active();
-        let comparison = inode.identity.compare(&*old, new);
-        let is_untouched = comparison.has_same_content() || is_copy || old.version == new.version;
-        let may_be_twin = active.served.lock().may_be_twin;
-        let has_right = is_untouched
-            || comparison.is_proven_same_file() && inode.was_read()
-            || !may_be_twin && self.meta.may_show(inode, new).await?;
-        if !has_right || active.served.lock().rejected.as_ref() == Some(&new.version) {
+        if active.served.lock().rejected.as_ref() == Some(&new.version) {
             return Ok(false);
         }
-        let has_grown = new.attr.size > old.attr.size;
-        let sample = if is_untouched || has_grown && active.served.lock().is_log { SAMPLE } else { usize::MAX };
-        let all = inode.witnesses(self.source.file(inode));
-        let count = all.len();
-        let may_match = comparison.is_same_file() && new.attr.size >= old.attr.size;
-        let chosen = all.into_iter().enumerate().filter(|(n, _)| n % count.div_ceil(sample) == 0 || n + 1 == count);
-        let checks = Vec::from_iter(chosen.map(|(n, (range, witness))| async move {
-            Ok::<_, Error>(match self.served_hash(inode, &range, witness).await? {
-                Some(hash) => hash == xxh3_64(&self.fetch(inode, new, range).await?),
-                None if is_untouched || !has_grown => is_untouched,
-                None => self.has_served_ends(inode, new, range, n + 1 == count).await?,
-            })
-        }));
-        if count > 0 && !(may_match && stream::iter(checks).buffered(CONCURRENT_SEGMENTS).try_all(ready).await?) {
-            active.served.lock().rejected = Some(new.version.clone());
-            return Ok(false);
-        }
-        if has_grown && count > 0 {
-            active.served.lock().former_end.get_or_insert(old.attr.size);
+        let served = inode.witnesses(self.source.file(inode));
+        let has_grown = new.attr.size > old_size && !served.is_empty();
+        let Some(proof) = self.prove(inode, new, served, how).await? else { return Ok(false) };
+        if has_grown {
+            active.served.lock().former_end.get_or_insert(old_size);
             inode.note_stale_pages();
         }
         if !self.meta.namespace.advance(inode, new.clone(), stamp) {
             return gone();
         }
         inode.set_name_verified(false);
-        active.served.lock().is_log |= has_grown && count > 0;
+        let was_log = {
+            let mut served = active.served.lock();
+            served.identity = proof.identity;
+            let is_log = served.is_log || has_grown;
+            std::mem::replace(&mut served.is_log, is_log)
+        };
+        if !proof.has_equal_bytes && !was_log {
+            // Linux's NFS client does the same, so that no page outlives a rewrite.
+            self.kernel.mark_pages_stale(inode);
+        }
         self.meta.handover.commit_journal();
         Ok(true)
     }
 
-    /// Stands in for the comparison of a `segment` whose served bytes are lost. Only the first
-    /// bytes of the file can still be checked, and the last ones if the segment `is_last` of those
-    /// served.
-    async fn has_served_ends(&self, inode: &Inode, new: &Node, segment: Range<u64>, is_last: bool) -> Result<bool> {
-        let mut ends = Vec::new();
-        if segment.start == 0 {
-            ends.extend(inode.ends.head());
+    /// Makes an inode show its file as it is now, to a program that has just locked it.
+    ///
+    /// # Errors
+    /// Returns the origin's error.
+    pub(crate) async fn follow_under_lock(&self, inode: &Arc<Inode>) -> Result<()> {
+        let active = inode.active();
+        let alone = active.following.lock().await;
+        let guards = self.guard(inode).await?;
+        self.meta.leasing.confirm_attributes(inode);
+        if !guards.is_uncached() && inode.is_fresh() {
+            return Ok(());
         }
-        if is_last {
-            // The follower of a log may be on its way to the new end, so a former one will do.
-            let is_log = inode.active().served.lock().is_log;
-            match inode.ends.tail() {
-                Some((range, fingerprint)) if is_log || range.end == segment.end => ends.push((range, fingerprint)),
-                _ => return Ok(false),
-            }
+        let old = inode.current();
+        let found = unless_gone(self.source.getattr(&old.locator).await)?;
+        let Some(new) = found.filter(|new| new.version != old.version) else { return Ok(()) };
+        if !self.kinship(inode, &new).await?.is_same_file || !self.has_right(inode, &new, true).await? {
+            return Ok(());
         }
-        for (range, fingerprint) in ends {
-            if Fingerprint::of(&self.fetch(inode, new, range).await?) != fingerprint {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        self.restart(inode, new);
+        // A read that has locked a page may be waiting for either.
+        drop((alone, guards));
+        self.kernel.invalidate_all_pages(inode).await
     }
 
-    /// Returns the hash of a segment as it was served, unless those bytes are lost.
-    async fn served_hash(&self, inode: &Inode, range: &Range<u64>, witness: Witness) -> Result<Option<u64>> {
-        let hash = match witness {
-            Witness::Version(file) => unless_gone(self.reads.reader.copy(&file, range.clone()).await)?,
-            Witness::Hash(hash) => return Ok(Some(hash)),
-            Witness::Lost => return Ok(None),
+    /// Gives an inode the version `new`, whatever it has served.
+    pub(super) fn restart(&self, inode: &Arc<Inode>, new: Node) {
+        self.meta.expire_stale_inode(inode);
+        if new.attr.size > inode.size() {
+            inode.note_stale_pages();
         }
-        .map(|bytes| xxh3_64(&bytes));
-        let known = (range.end, hash.map_or(Witness::Lost, Witness::Hash));
-        inode.active().served.lock().witnesses.insert(range.start, known);
-        Ok(hash)
+        self.meta.namespace.restart(inode, new, Freshness::NONE.stamp());
+        inode.set_name_verified(false);
+        self.meta.handover.commit_journal();
     }
 
     /// Reads a range of `new`. A NAS returns what the file holds by now.
-    async fn fetch(&self, inode: &Inode, new: &Node, range: Range<u64>) -> Result<Bytes> {
+    pub(super) async fn fetch(&self, inode: &Inode, new: &Node, range: Range<u64>) -> Result<Bytes> {
         let Node { locator, version, attr } = new.clone();
         let length = range.end - range.start;
         let reader = self.source.users().reader(&attr, Some(inode));

@@ -19,7 +19,7 @@ use crate::lease::{LeaseGuard, Leases};
 use crate::ops::data::open::OpenFiles;
 use crate::pending::split;
 use crate::read::source::DataSource;
-use crate::validity::{Freshness, GrantCount};
+use crate::validity::{Freshness, Stamp};
 use crate::{Config, Origin};
 use bytes::Bytes;
 use efc_backend::direct::EntryChange;
@@ -56,6 +56,8 @@ pub(crate) struct LeaseContext {
     has_objects: bool,
     /// How long an operation waits for a lease.
     pub(crate) timeout: Duration,
+    /// See [`Config::outlasts_masters`].
+    pub(crate) outlasts_masters: bool,
     pub(crate) others: RenameChannel,
     pub(crate) started: Instant,
     nodes: Mutex<KeyIndex>,
@@ -109,7 +111,21 @@ impl LeaseContext {
         let nodes = Mutex::new(KeyIndex { by_key: HashMap::new(), sweep_at: KEYS_MIN });
         let started = Instant::now();
         let has_objects = origin.objects.is_some();
-        LeaseContext { leases, source, links, opens, bucket, paths, has_objects, timeout, others, started, nodes }
+        let outlasts_masters = config.outlasts_masters;
+        LeaseContext {
+            leases,
+            source,
+            links,
+            opens,
+            bucket,
+            paths,
+            has_objects,
+            timeout,
+            outlasts_masters,
+            others,
+            started,
+            nodes,
+        }
     }
 
     pub(crate) fn key_of(&self, locator: &[u8]) -> Result<DirKey> {
@@ -383,9 +399,9 @@ impl Leasing {
         need: impl FnOnce(&LeaseContext) -> Result<Option<LeaseSpec>>,
     ) -> Option<RequestGuards> {
         let Some(leasing) = &self.strict else { return Some(self.ttl_only()) };
-        match need(leasing).ok()? {
-            Some(want) => Some(RequestGuards::from_guard(leasing.leases.try_guard(&want)?, self.usual)),
-            None => None,
+        match leasing.leases.try_guard(&need(leasing).ok()??) {
+            Some(guard) => Some(RequestGuards::from_guard(guard, self.usual)),
+            None => self.fallback(),
         }
     }
 
@@ -415,6 +431,7 @@ impl Leasing {
     pub(crate) fn try_guard_lookup(&self, dir: &Inode, name: &Bytes) -> Option<RequestGuards> {
         let guards = self.try_guard_names(dir)?;
         if let Some(leasing) = &self.strict
+            && guards.lease.is_some()
             && let Some(want) = self.version_lease(leasing, dir, name).ok()?
         {
             guards.keep(leasing.leases.try_guard(&want)?);
@@ -441,15 +458,27 @@ impl Leasing {
         Ok(Some(LeaseSpec::read_file(dir, FileKey::new(name.clone())?)))
     }
 
-    /// Returns whether a lookup result still names the latest version. `since` is the mount's count
-    /// of lease grants at the time of the lookup. False means that another mount may have written
-    /// to the file.
-    pub(crate) fn is_newest(&self, dir: &Inode, name: &Bytes, since: GrantCount) -> bool {
+    /// Returns whether the result of a lookup with this `stamp` still names the latest version.
+    /// False means that another mount may have written to the file.
+    pub(crate) fn is_newest(&self, dir: &Inode, name: &Bytes, stamp: Stamp) -> bool {
         let Some(leasing) = &self.strict else { return true };
         match self.version_lease(leasing, dir, name) {
-            Ok(Some(want)) => leasing.leases.try_guard_since(&want, Some(since)).is_some(),
+            Ok(Some(want)) => self.try_guard_fact(leasing, &want, stamp).is_some(),
             _ => true,
         }
+    }
+
+    /// Guards the lease `want` if it vouches for a fact with this `stamp`.
+    pub(crate) fn try_guard_fact(
+        &self,
+        leasing: &LeaseContext,
+        want: &LeaseSpec,
+        stamp: Stamp,
+    ) -> Option<RequestGuards> {
+        let Some(guard) = leasing.leases.try_guard(want) else { return self.fallback() };
+        // A mount that writes may have changed the fact itself since the grant.
+        let vouches = guard.was_held_at(stamp.grants) || !self.namespace.follows() && guard.floor().admits(stamp.asked);
+        vouches.then(|| RequestGuards::from_guard(guard, self.usual))
     }
 
     /// Tries to guard a read of an inode without waiting. With leases, its attributes must also be
@@ -483,8 +512,19 @@ impl Leasing {
                 no other mount is hung";
             Error::new(Kind::Timeout, text).with("seconds", leasing.timeout.as_secs())
         };
-        let guard = tokio::time::timeout(leasing.timeout, leasing.leases.guard(wants)).await.map_err(late)??;
-        Ok(RequestGuards::from_guard(guard, self.usual))
+        if let Some(guards) = self.fallback() {
+            return Ok(guards);
+        }
+        tokio::select! {
+            biased;
+            guard = tokio::time::timeout(leasing.timeout, leasing.leases.guard(wants)) => {
+                Ok(RequestGuards::from_guard(guard.map_err(late)??, self.usual))
+            }
+            // While the session lasts, the next leader counts on a cache that has only leased facts.
+            () = leasing.leases.await_absence(), if leasing.outlasts_masters => {
+                Ok(self.fallback().unwrap_or_else(RequestGuards::none))
+            }
+        }
     }
 
     /// Guards the shared lease of the directory at `locator`, so that a request may cache what it
@@ -505,16 +545,15 @@ impl Leasing {
         })
     }
 
-    /// Returns whether the attributes of a directory entry may be cached. `since` is the mount's
-    /// count of lease grants when they were fetched, and the entry's lease must have been held from
-    /// then on. If so, adds the guard of that lease to `guards`.
+    /// Returns whether the attributes of a directory entry, which have this `stamp`, may be cached.
+    /// If so, adds the guard of the entry's lease to `guards`.
     pub(crate) fn guard_entry(
         &self,
         guards: &RequestGuards,
         dir: &Inode,
         name: &Bytes,
         node: &Node,
-        since: GrantCount,
+        stamp: Stamp,
     ) -> bool {
         let Some(leasing) = &self.strict else { return true };
         if guards.is_uncached() {
@@ -522,22 +561,14 @@ impl Leasing {
         }
         let key = leasing.dir(&self.namespace, dir);
         let Ok(want) = key.and_then(|key| leasing.child(&key, name, node)) else { return false };
-        match leasing.leases.try_guard_since(&want, Some(since)) {
-            Some(guard) => {
-                guards.keep(guard);
-                true
-            }
-            None => false,
-        }
+        self.try_guard_fact(leasing, &want, stamp).map(|own| guards.keep_with(own)).is_some()
     }
 
-    /// Guards a directory's lease if it has been held continuously since grant count `since`. No
-    /// other mount can then have changed its names.
-    pub(crate) fn try_guard_names_since(&self, dir: &Inode, since: GrantCount) -> Option<RequestGuards> {
+    /// Guards a directory's lease if no other mount can have changed its names since the request
+    /// with this `stamp`.
+    pub(crate) fn try_guard_names_since(&self, dir: &Inode, stamp: Stamp) -> Option<RequestGuards> {
         let Some(leasing) = &self.strict else { return Some(self.ttl_only()) };
-        let want = LeaseSpec::read(leasing.dir(&self.namespace, dir).ok()?);
-        let guard = leasing.leases.try_guard_since(&want, Some(since))?;
-        Some(RequestGuards::from_guard(guard, self.usual))
+        self.try_guard_fact(leasing, &LeaseSpec::read(leasing.dir(&self.namespace, dir).ok()?), stamp)
     }
 
     /// Returns the lease needed to change the names in a directory.

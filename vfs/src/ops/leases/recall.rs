@@ -8,7 +8,7 @@
 //!
 //! Names, attributes and the pages of open files are invalidated individually. A closed file keeps
 //! its pages until the next open compares versions. On a read-write mount, the kernel caches no
-//! names (see `inodes/known.rs`).
+//! names (see `inodes/known.rs`). `readers.rs` has the recalls of a read-only mount.
 
 use super::freshness::{LeaseContext, LeaseTarget, Leasing, RequestGuards};
 use crate::Notification;
@@ -18,6 +18,7 @@ use crate::ops::FsCore;
 use crate::ops::data::open::OpenFiles;
 use crate::ops::data::pages::{KERNEL_TIMEOUT, KernelView, attributes_of};
 use crate::ops::data::uploads::WritePath;
+use crate::ops::data::versions::Versions;
 use crate::ops::meta::Metadata;
 use crate::ops::meta::invalidate::Outdated;
 use crate::ops::names::removed::SillyDirs;
@@ -53,7 +54,9 @@ impl LeasedCache for Weak<FsCore> {
 
     async fn invalidate(&self, scope: &Scope) {
         let Some(shared) = self.upgrade() else { return };
-        if let Some(leasing) = shared.leasing.strict.as_ref().filter(|b| !b.is_open_lease(scope)) {
+        if let Some(leasing) = shared.leasing.of_reader() {
+            shared.recalls.invalidate_for_reader(leasing, scope).await;
+        } else if let Some(leasing) = shared.leasing.strict.as_ref().filter(|b| !b.is_open_lease(scope)) {
             shared.recalls.invalidate_scope(leasing, scope).await;
         }
     }
@@ -84,7 +87,7 @@ impl LeasedCache for Weak<FsCore> {
 
     async fn invalidate_bypassed(&self, scope: &Scope) {
         let Some(shared) = self.upgrade() else { return };
-        if shared.leasing.strict.as_ref().is_some_and(|b| !b.is_open_lease(scope)) {
+        if shared.namespace.follows() && shared.leasing.strict.as_ref().is_some_and(|b| !b.is_open_lease(scope)) {
             shared.recalls.invalidate_tree(scope).await;
         }
     }
@@ -137,10 +140,10 @@ pub(super) fn location(scope: &Scope) -> Option<(Bytes, Option<&[u8]>)> {
 
 /// A batch of invalidations to send to the kernel.
 #[derive(Default)]
-struct Invalidations {
+pub(super) struct Invalidations {
     /// Pairs of a parent's node id and a name.
-    names: Vec<(u64, Bytes)>,
-    attributes: Vec<Arc<Inode>>,
+    pub(super) names: Vec<(u64, Bytes)>,
+    pub(super) attributes: Vec<Arc<Inode>>,
     pages: Vec<Arc<Inode>>,
 }
 
@@ -155,6 +158,7 @@ pub(crate) struct Recalls {
     pub(crate) kernel: Arc<KernelView>,
     pub(crate) meta: Arc<Metadata>,
     pub(crate) silly: Arc<SillyDirs>,
+    pub(crate) versions: Arc<Versions>,
 }
 
 impl Recalls {
@@ -187,11 +191,9 @@ impl Recalls {
 
     async fn invalidate_scope(&self, leasing: &LeaseContext, scope: &Scope) {
         let mut invalidations = Invalidations::default();
-        for dir in leasing.nodes(&self.namespace, scope.dir()) {
-            match scope {
-                Scope::File(..) if !self.kernel.can_expire_names_in(&dir) => {}
-                Scope::File(_, file) => invalidations.names.push((dir.id, file.as_bytes().clone())),
-                _ => self.forget_names(&dir, &mut invalidations),
+        if !matches!(scope, Scope::File(..)) {
+            for dir in leasing.nodes(&self.namespace, scope.dir()) {
+                self.forget_names(&dir, &mut invalidations);
             }
         }
         for inode in self.nodes_in(leasing, scope) {
@@ -219,7 +221,7 @@ impl Recalls {
 
     fn forget_names(&self, dir: &Inode, invalidations: &mut Invalidations) {
         if self.kernel.can_expire_names_in(dir) {
-            invalidations.names.extend(self.namespace.names(dir).into_iter().map(|name| (dir.id, name)));
+            invalidations.names.extend(self.namespace.names(dir, |_| true).into_iter().map(|name| (dir.id, name)));
         }
         self.meta.invalidate(dir, Outdated::Names);
     }
@@ -232,20 +234,16 @@ impl Recalls {
             invalidations.attributes.extend(was_valid.then_some(inode));
             return;
         }
-        // A read-only mount gets no OPEN requests, so any file that was read may be open.
-        let may_be_open = match self.writes.tree {
-            Some(_) => self.files.is_open(inode.id),
-            None => inode.was_read(),
-        };
         match inode.kind {
             _ if !was_valid => {}
-            FileKind::File if may_be_open => invalidations.pages.push(inode),
+            FileKind::File if self.files.is_open(inode.id) => invalidations.pages.push(inode),
             _ => invalidations.attributes.push(inode),
         }
     }
 
     async fn invalidate_everything(&self) {
         self.writes.changes.lose_leases();
+        self.settle_reader().await;
         for (inode, file) in self.files.writers() {
             let is_pending = matches!(self.writes.changes.content(&*file), WriteState::Dirty | WriteState::Behind);
             inode.active().may_be_unlisted.fetch_or(is_pending, Ordering::SeqCst);
@@ -268,7 +266,7 @@ impl Recalls {
         self.invalidate_in_kernel(invalidations).await;
     }
 
-    async fn invalidate_in_kernel(&self, invalidations: Invalidations) {
+    pub(super) async fn invalidate_in_kernel(&self, invalidations: Invalidations) {
         let Some(notifier) = self.kernel.notifier() else { return };
         let names = if self.kernel.can_expire_names() { &invalidations.names[..] } else { &[] };
         for batch in names.chunks(BATCH) {

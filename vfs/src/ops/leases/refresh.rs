@@ -47,12 +47,17 @@ impl Recalls {
         let Some(bucket) = self.leasing.strict.as_ref().and_then(|b| b.bucket.as_deref()) else { return };
         let root = self.namespace.root().locator();
         let ours = hints.iter().filter(|h| h.bucket == bucket).flat_map(|h| &h.keys);
+        self.forget_paths(Vec::from_iter(ours.filter_map(|key| key.strip_prefix(&root[..])))).await;
+    }
+
+    /// Invalidates the metadata at and below each of the `paths`, which others have changed.
+    pub(super) async fn forget_paths(&self, paths: Vec<&[u8]>) {
         let mut nodes = HashMap::new();
-        for path in ours.filter_map(|key| key.strip_prefix(&root[..])) {
+        for path in paths {
             let found = self.mark_listings_stale(path);
             nodes.extend(found.into_iter().flatten().map(|node| (node.id, node)));
         }
-        debug!(nodes = nodes.len(), "the object store reported external changes");
+        debug!(nodes = nodes.len(), "others have reported changes");
         if !nodes.is_empty()
             && let Err(e) = self.invalidate_inodes(nodes.into_values().collect()).await
         {
@@ -112,7 +117,7 @@ impl Recalls {
                 text.extend_from_slice(&name);
             }
             self.meta.invalidate(node, Outdated::Names);
-            if self.namespace.follows() || node.dir.is_none() {
+            if self.namespace.follows() || node.dir.is_none() || self.meta.bucket_dir(node).is_none() {
                 self.meta.invalidate(node, Outdated::Attributes);
             } else if node.id == ROOT_ID && self.meta.bucket_dir(node).is_some() {
                 // No lookup ever renews the attributes of the root.
@@ -130,7 +135,7 @@ impl Recalls {
                     let name = text.split_to(length);
                     notifier.notify(Notification::ExpireEntry { parent, name }, KERNEL_TIMEOUT).await?;
                 }
-            } else if self.leasing.strict.is_none() {
+            } else if self.leasing.strict.is_none() || !self.namespace.follows() {
                 tokio::time::sleep(FALLBACK_NAME_TTL).await;
             }
             for node in &nodes {

@@ -323,7 +323,8 @@ impl Directories {
             }
             let locator = dir.locator();
             // The caller's lease does not cover the new location of a renamed directory.
-            let freshness = if locator == leased { freshness } else { Freshness::NONE };
+            let freshness =
+                if locator == leased { self.leasing.for_listing(&locator, freshness) } else { Freshness::NONE };
             let may_cache = !freshness.ttl.is_zero();
             if let Some(listing) = may_cache.then(|| self.adopt_prefetched(dir, &locator)).flatten() {
                 return Ok(listing);

@@ -5,7 +5,7 @@
 
 use super::Metadata;
 use crate::errors::unless_gone;
-use crate::inodes::{Dentry, Inode};
+use crate::inodes::{Dentry, Inode, ROOT_ID};
 use crate::ops::leases::freshness::{LeaseContext, LeaseTarget, Needs, RequestGuards};
 use crate::validity::Freshness;
 use bytes::Bytes;
@@ -127,11 +127,14 @@ impl Metadata {
             }
             // Whoever has removed the name may not have known of a hidden link and its lease.
             if let (LeaseTarget::Key(_), Some(open)) = (&target, more(leasing))
-                && leasing.leases.try_guard_since(&open, Some(inode.current().stamp.grants)).is_none()
+                && leasing.leases.try_guard_since(&open, inode.current().stamp.grants).is_none()
             {
                 inode.invalidate();
             }
+            self.leasing.confirm_attributes(inode);
             let needs_refresh = match mode {
+                // GETATTR renews these, in a way that outlasts an outage of the store.
+                _ if inode.id == ROOT_ID && !self.namespace.follows() && self.source.shared_listing() => false,
                 Mode::Shared => !fresh(guards.freshness),
                 Mode::Exclusive => {
                     self.leasing.needs_name_check(inode)

@@ -178,7 +178,7 @@ impl ListAhead {
     pub(crate) fn prefetched(&self, dir: &Inode, locator: &Bytes) -> Option<Arc<Listing>> {
         let CachedListing { listing, .. } = self.cache.get(locator).filter(|cached| cached.owner.is_none())?;
         let is_current = self.walks.lock().floor.admits(listing.stamp().asked);
-        (is_current && self.leasing.try_guard_names_since(dir, listing.stamp().grants).is_some()).then_some(listing)
+        (is_current && self.leasing.try_guard_names_since(dir, listing.stamp()).is_some()).then_some(listing)
     }
 
     /// Records that a program has entered a directory that was listed ahead.
@@ -243,8 +243,8 @@ impl ListAhead {
             let mut missing = listing.after(cursor.position, by_name).filter(|(_, index)| is_missing(*index));
             let me = self.clone();
             let paid = walks.typical;
-            // A strict mount needs a directory's lease before it asks, so it must know the names.
-            let may_flatten = cursor.subtree == Subtree::Untried && self.leasing.strict.is_none();
+            // A strict writer needs a directory's lease before it asks, so it must know the names.
+            let may_flatten = cursor.subtree == Subtree::Untried && (!by_name || self.leasing.strict.is_none());
             let Some((position, index)) = missing.next() else { continue };
             if may_flatten && self.source.shared_listing() && missing.nth(SUBTREE_DIRS_MIN - 2).is_some() {
                 walks.subtrees.push(cursor.dir.clone());
@@ -281,7 +281,8 @@ impl ListAhead {
             return 0;
         }
         let wanted = Wanted::UpTo(u32::try_from(SIZE_FACTOR * typical).unwrap_or(u32::MAX));
-        let listed = self.source.list_ahead(&cursor.dir, guards.freshness, floor.age(), wanted).await;
+        let freshness = self.leasing.for_listing(&cursor.dir, guards.freshness);
+        let listed = self.source.list_ahead(&cursor.dir, freshness, floor.age(), wanted).await;
         let Some((_, listing)) = listed.first() else { return SIZE_FACTOR * typical };
         self.keep(listing, rank, cursor);
         cost(listing)
@@ -289,9 +290,8 @@ impl ListAhead {
 
     /// Lists what one request yields below the directory of `cursor`, and returns the cost.
     async fn list_subtree(&self, rank: Rank, cursor: Cursor) -> i64 {
-        let freshness = self.leasing.ttl_only().freshness;
         let floor = self.walks.lock().floor;
-        let listed = self.source.list_ahead(&cursor.dir, freshness, floor.age(), Wanted::Subtree).await;
+        let listed = self.fetch_subtree(&cursor.dir, floor).await;
         let entries: usize = listed.iter().map(|(_, listing)| listing.count()).sum();
         let subtree = if listed.is_empty() { Subtree::Useless } else { Subtree::Listed };
         // Children come first, so that no cursor looks for a listing that is about to be stored.
@@ -318,17 +318,28 @@ impl ListAhead {
         if !subdirs.any(&mut is_missing) || !subdirs.any(is_missing) || self.cache.free_bytes() < FREE_BYTES_MIN {
             return;
         }
-        let list = |freshness, max_age| self.source.list_ahead(dir, freshness, max_age, Wanted::Subtree);
-        let mut listed = list(self.leasing.ttl_only().freshness, floor.age()).await;
-        if self.leasing.strict.is_some() && !listed.is_empty() {
-            // A listing counts only if its lease came first, so this one has merely named them.
-            let lease = |(below, _): (Bytes, _)| async move { drop(self.leasing.guard_locator(&below).await) };
-            stream::iter(listed).for_each_concurrent(CONCURRENT_LEASES, lease).await;
-            let Some(guards) = self.leasing.guard_locator(dir).await else { return };
-            listed = list(guards.freshness, Duration::ZERO).await;
-        }
+        let listed = self.fetch_subtree(dir, floor).await;
         for (below, listing) in listed.into_iter().filter(|(below, _)| self.current(below, floor).is_none()) {
             self.cache.insert(&below, None, listing);
+        }
+    }
+
+    /// Returns the listings that one request yields below `dir`, and takes their leases.
+    async fn fetch_subtree(&self, dir: &Bytes, floor: Floor) -> Vec<(Bytes, Arc<Listing>)> {
+        let list = |freshness, max_age| self.source.list_ahead(dir, freshness, max_age, Wanted::Subtree);
+        let listed = list(self.leasing.ttl_only().freshness, floor.age()).await;
+        if self.leasing.strict.is_none() {
+            return listed;
+        }
+        let lease = |(below, _): (Bytes, _)| async move { drop(self.leasing.guard_locator(&below).await) };
+        stream::iter(listed.clone()).for_each_concurrent(CONCURRENT_LEASES, lease).await;
+        if listed.iter().all(|(below, listing)| self.leasing.vouches_for_listing(below, listing.stamp())) {
+            return listed;
+        }
+        // These listings have merely named the directories, and the next ones follow the leases.
+        match self.leasing.guard_locator(dir).await {
+            Some(guards) => list(guards.freshness, Duration::ZERO).await,
+            None => Vec::new(),
         }
     }
 

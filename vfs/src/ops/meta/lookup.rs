@@ -67,7 +67,7 @@ impl Metadata {
             return Some((entry, guards));
         }
         let found = self.directories.find_cached(dir, name).filter(|found| {
-            self.leasing.is_newest(dir, name, found.stamp.grants)
+            self.leasing.is_newest(dir, name, found.stamp)
                 && self.directories.check_length(dir, name, found).is_ok()
                 && !found.node.as_ref().is_some_and(|node| self.lacks_target(node))
         })?;
@@ -117,7 +117,7 @@ impl Metadata {
                 && overlay.complete_now(&e.node, stamp).is_none()
         };
         let files = entries_ahead(listing, name, |e| e.node.attr.kind != FileKind::Directory, is_missing);
-        let is_leased = |e: &Entry| self.leasing.guard_entry(guards, dir, &e.name, &e.node, guards.freshness.since);
+        let is_leased = |e: &Entry| self.leasing.guard_entry(guards, dir, &e.name, &e.node, guards.freshness.stamp());
         files.into_iter().filter(is_leased).map(|e| e.node).collect()
     }
 }

@@ -11,10 +11,11 @@ pub(super) mod lookup;
 pub(super) mod peek;
 pub(super) mod replaced;
 pub(super) mod times;
+pub(super) mod unread;
 
 use crate::errors::is_gone;
 use crate::inodes::change::{PEEKED, Update};
-use crate::inodes::{Dentry, Inode, Namespace, ROOT_ID};
+use crate::inodes::{Dentry, DirState, Inode, Namespace, ROOT_ID};
 use crate::ops::data::io::VERSIONS_MAX;
 use crate::ops::data::open::OpenFiles;
 use crate::ops::data::pages::KernelView;
@@ -37,6 +38,7 @@ use invalidate::Outdated;
 use links::Links;
 use std::sync::Arc;
 use std::time::Duration;
+use unread::UnreadFiles;
 
 /// The attribute TTL on a read-only mount for what cannot grow, because nothing else changes there.
 const FILE_ATTR_TTL: Duration = Duration::from_secs(30 * 86400);
@@ -55,6 +57,7 @@ pub(crate) struct Metadata {
     pub(crate) is_close_to_open: bool,
     pub(crate) acls: AclCache,
     pub(crate) links: Links,
+    pub(crate) unread: UnreadFiles,
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) source: Arc<DataSource>,
     pub(crate) files: Arc<OpenFiles>,
@@ -100,12 +103,12 @@ impl Metadata {
         node: &Node,
         stamp: Stamp,
     ) -> (Arc<Inode>, EntryOut) {
-        let cacheable = self.leasing.guard_entry(guards, dir, name, node, stamp.grants);
+        let cacheable = self.leasing.guard_entry(guards, dir, name, node, stamp);
         // The overlay caches an object's attributes too. If this request does not hold the entry's
         // lease, no recall would invalidate them.
         if !cacheable
             && let Some(overlay) = self.writes.overlay.as_ref()
-            && !self.leasing.guard_entry(guards, dir, name, node, guards.freshness.since)
+            && !self.leasing.guard_entry(guards, dir, name, node, guards.freshness.stamp())
         {
             overlay.forget_attributes(node);
         }
@@ -160,6 +163,7 @@ impl Metadata {
             entry.entry_ttl = Duration::ZERO;
             entry.attr_ttl = Duration::ZERO;
         }
+        self.unread.watch(&inode, entry.attr.size, entry.attr_ttl);
         (inode, entry)
     }
 
@@ -180,11 +184,30 @@ impl Metadata {
 
     /// Returns how long the kernel may cache a name. `inodes/known.rs` explains the cases.
     fn name_ttl(&self, dir: &Inode, stamp: Stamp) -> Duration {
-        match (&self.leasing.strict, self.kernel.can_expire_names_in(dir)) {
-            (_, true) => stamp.remaining(),
-            (Some(_), false) => Duration::ZERO,
-            (None, false) => stamp.remaining().min(FALLBACK_NAME_TTL),
+        if self.kernel.can_expire_names_in(dir) {
+            return stamp.remaining();
         }
+        let short = stamp.remaining().min(FALLBACK_NAME_TTL);
+        if self.leasing.strict.is_none() {
+            return short;
+        }
+        let is_old_kernel = self.kernel.notifier().is_some() && !self.kernel.can_expire_names();
+        let can_wait = is_old_kernel && self.leasing.of_reader().is_some();
+        if can_wait && dir.dir.as_ref().is_some_and(|state| state.try_renew(short)) { short } else { Duration::ZERO }
+    }
+
+    /// Returns the `lifetime` for a name that the kernel may know already, or else zero.
+    fn renew_name(&self, dir: &DirState, lifetime: Duration, stamp: Stamp) -> Duration {
+        if lifetime.is_zero() {
+            return lifetime;
+        }
+        // This comes first, so that a refresh waits for the reply or outdates it.
+        if self.leasing.strict.is_none() {
+            dir.note_renewal();
+        } else if !dir.try_renew(Duration::ZERO) {
+            return Duration::ZERO;
+        }
+        if dir.outdates(stamp) { Duration::ZERO } else { lifetime }
     }
 
     /// Returns whether lookups use individually cached names. Sources whose listings are shared
@@ -201,7 +224,7 @@ impl Metadata {
 
     /// Answers a lookup from the names cached in `dir`. The caller must hold the returned guards
     /// until the reply is written.
-    pub(crate) fn lookup_cached(&self, dir: &Inode, name: &[u8]) -> Option<(EntryOut, Option<RequestGuards>)> {
+    pub(crate) fn lookup_cached(&self, dir: &Arc<Inode>, name: &Bytes) -> Option<(EntryOut, Option<RequestGuards>)> {
         if !self.remembers_names() && !self.remembers_guarded_names() {
             return None;
         }
@@ -212,8 +235,16 @@ impl Metadata {
         };
         if let Some(inode) = self.namespace.find_known(dir, name, self.ttl, is_ready) {
             let guards = self.leasing.guard_if_held(&inode);
-            let entry = self.entry_out(dir, &inode, guards.is_some(), inode.current().stamp);
-            return Some((EntryOut { entry_ttl: Duration::ZERO, ..entry }, guards));
+            let stamp = inode.current().stamp;
+            let entry = self.entry_out(dir, &inode, guards.is_some(), stamp);
+            let differs_by_user = self.source.users().acts_for_callers() && self.is_guarded(dir, name);
+            let entry_ttl = match &dir.dir {
+                Some(state) if self.leasing.of_reader().is_some() && guards.is_some() && !differs_by_user => {
+                    self.renew_name(state, entry.entry_ttl.min(state.names_remaining()), stamp)
+                }
+                _ => Duration::ZERO,
+            };
+            return Some((EntryOut { entry_ttl, ..entry }, guards));
         }
         self.is_known_absent(dir, name).then(|| (EntryOut::default(), None))
     }
@@ -249,6 +280,7 @@ impl Metadata {
             (false, _) if self.source.shared_listing() && self.leasing.needs_name_check(inode) => Duration::ZERO,
             (false, _) if self.may_grow(inode) => now.stamp.remaining(),
             (false, _) if self.source.shared_listing() => dir_ttl,
+            (false, FileKind::Directory) if self.leasing.strict.is_some() => now.stamp.remaining(),
             (false, FileKind::Directory) => dir_ttl.min(self.leasing.usual.stamp().of(&now.attr).ttl()),
             (false, _) => FILE_ATTR_TTL,
         };
@@ -271,15 +303,8 @@ impl Metadata {
                 let (inode, mut entry) = self.entry(guards, dir, name, &node, found.stamp);
                 if let Some(state) = &dir.dir
                     && inode.was_known()
-                    && !entry.entry_ttl.is_zero()
                 {
-                    // This comes first, so that a refresh waits for the reply or outdates it.
-                    if self.leasing.strict.is_none() {
-                        state.note_renewal();
-                    }
-                    if self.leasing.strict.is_some() || state.outdates(found.stamp) {
-                        entry.entry_ttl = Duration::ZERO;
-                    }
+                    entry.entry_ttl = self.renew_name(state, entry.entry_ttl, found.stamp);
                 }
                 entry
             }
@@ -341,9 +366,12 @@ impl Metadata {
         if inode.kind != FileKind::Directory {
             return true;
         }
+        if !self.source.shared_listing() {
+            return self.leasing.strict.is_some() && inode.is_fresh();
+        }
         // A directory in an object store has all its attributes after a lookup. The root is never
         // looked up, so its attributes may still be partial.
-        self.source.shared_listing() && !inode.current().attr.partial
+        !inode.current().attr.partial
     }
 
     pub(crate) async fn getattr(&self, inode: &Arc<Inode>) -> Result<(AttrOut, RequestGuards)> {
@@ -397,7 +425,9 @@ impl Metadata {
 
     pub(crate) fn attr_out(&self, inode: &Inode, guards: &RequestGuards) -> AttrOut {
         let (attr, ttl) = self.attr_and_ttl(inode, self.ttl);
-        AttrOut { attr, ttl: if guards.is_uncached() { Duration::ZERO } else { ttl } }
+        let ttl = if guards.is_uncached() { Duration::ZERO } else { ttl };
+        self.unread.watch(inode, attr.size, ttl);
+        AttrOut { attr, ttl }
     }
 
     /// Returns the attributes of a bucket's directory whose lease is slow to come, because `ls -l`

@@ -40,8 +40,8 @@ impl Metadata {
     /// whether it did so.
     ///
     /// An inode whose content nobody has seen becomes the new file instead. Its readers opened it
-    /// through an outdated listing, and must not fail for that. Unless that file is public and has
-    /// the same rights, this is left to their first read, which checks them.
+    /// through an outdated listing, and need not fail if it has the size that they were told.
+    /// Unless it is public and has the same rights, this is left to their first read.
     pub(crate) fn notice_replacement(&self, inode: &Arc<Inode>, node: &Node) -> bool {
         let is_replaced = self.writes.quirks.identifies_by_key && !inode.compare(node).is_same_file();
         if !is_replaced {
@@ -52,6 +52,7 @@ impl Metadata {
             && inode.may_follow(node)
             && !inode.was_read()
             && self.fits_inode(inode, node)
+            && node.attr.size == inode.size()
             && self.files.direct(inode).is_none()
             && file.is_clean()
         {
@@ -69,6 +70,8 @@ impl Metadata {
     /// Makes an inode that nobody has read stand for the file that has taken its name, and returns
     /// that file. The kernel repeats an `open` only once, and a `read` never.
     ///
+    /// A program that has the file open may have asked for its size, which must then stay.
+    ///
     /// # Errors
     /// Returns [`Kind::Stale`] or [`Kind::NotFound`] if that cannot be, or the origin's error.
     pub(crate) async fn rebind_to_newer(&self, inode: &Arc<Inode>) -> Result<Arc<dyn OpenFile>> {
@@ -81,6 +84,9 @@ impl Metadata {
             let node = self.find_newer(&at).await?;
             if let Some(overlay) = &self.writes.overlay {
                 overlay.forget_attributes(&node);
+            }
+            if self.files.is_open(inode.id) && node.attr.size != inode.size() {
+                return gone();
             }
             let may_show = unless_gone(self.may_show(inode, &node).await)?;
             if may_show == Some(false) || self.writes.changes.is_placeholder(&node.version) || attempts.next().is_none()

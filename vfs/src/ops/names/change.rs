@@ -183,7 +183,7 @@ impl Edits {
         let cached = self.directories.find_cached(&at.dir, &at.name);
         let Some(absent) = cached.filter(|found| found.node.is_none()) else { return Ok(()) };
         let lease = LeaseSpec::read_file(leasing.dir(&self.namespace, &at.dir)?, FileKey::new(at.name.clone())?);
-        if leasing.leases.try_guard_since(&lease, Some(absent.stamp.grants)).is_some() {
+        if leasing.leases.try_guard_since(&lease, absent.stamp.grants).is_some() {
             return Ok(());
         }
         if self.directories.find_at_origin(&at.dir, &at.name, guards.freshness).await?.node.is_some() {

@@ -106,6 +106,7 @@ impl Journaling {
         last: Option<(SessionId, Incarnation)>,
         stand_in: Option<StandIn>,
         locks: Vec<InheritedLocks>,
+        is_successor: bool,
     ) -> Succession {
         let keeper = self.keeper.clone();
         let keep = move |session: SessionId, incarnation: Incarnation| {
@@ -114,7 +115,8 @@ impl Journaling {
                     new one");
             }
         };
-        Succession { last, stand_in, keep: Box::new(keep), journal: self.journal.clone(), locks }
+        let has_unleased_cache = is_successor && last.is_none();
+        Succession { last, stand_in, keep: Box::new(keep), journal: self.journal.clone(), locks, has_unleased_cache }
     }
 }
 

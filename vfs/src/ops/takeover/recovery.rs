@@ -3,7 +3,7 @@
 
 use super::failover::{Handover, TrackedRequest};
 use crate::inodes::change::Update;
-use crate::inodes::{Inode, Namespace};
+use crate::inodes::{Inode, Namespace, ROOT_ID};
 use crate::ops::data::open::{OpenFiles, SillyRenamed};
 use crate::ops::data::pages::KernelView;
 use crate::ops::data::uploads::WritePath;
@@ -278,6 +278,9 @@ impl Recovery {
 
     async fn restore_files(&self, mut state: state::Checkpoint, mut files: HashMap<u64, OwnedFd>) {
         if self.writes.tree.is_none() {
+            if let Some((leasing, descriptions)) = self.leasing.strict.as_ref().zip(files.remove(&ROOT_ID)) {
+                leasing.leases.locks().descriptions.get_or_init(|| Arc::new(descriptions.into()));
+            }
             self.handover.modes.restore(&state, |node| files.remove(&node).map(Into::into));
             state.handles.clear();
         }

@@ -188,6 +188,21 @@ pub(super) fn lock_id(locator: &[u8], m: &Metadata) -> u64 {
     number(m, FILE_ID) ^ xxh3_64(locator) ^ number(m, LOCK_OFFSET)
 }
 
+/// What tells the file in an object from all others, through its changes in place and its renames.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ObjectIdentity {
+    pub(crate) file_id: u64,
+    pub(crate) lock_id: u64,
+}
+
+impl ObjectIdentity {
+    /// Returns the identity of the object `node`, which has the metadata `m`.
+    pub(crate) fn of(node: &Node, mut m: Metadata) -> ObjectIdentity {
+        ensure_id(node, &mut m);
+        ObjectIdentity { file_id: number(&m, FILE_ID), lock_id: lock_id(&node.locator, &m) }
+    }
+}
+
 /// Keeps the [`lock_id`] of a file that moves from one locator to another.
 pub(super) fn move_lock(m: &mut Metadata, from: &[u8], to: &[u8]) {
     set_number(m, LOCK_OFFSET, number(m, LOCK_OFFSET) ^ xxh3_64(from) ^ xxh3_64(to));
