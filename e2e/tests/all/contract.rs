@@ -410,7 +410,8 @@ fn a_reader_gets_no_mix_of_a_file_and_its_corrected_copy() {
                 fs::rename(target, there).expect("rename");
                 byte_at(&file, SIZE - 1)
             });
-            assert_eq!(last, Err(ErrorKind::StaleNetworkFileHandle), "{kind}, in place: {is_in_place}");
+            let is_whole = matches!(last, Ok(b'o') | Err(ErrorKind::StaleNetworkFileHandle));
+            assert!(is_whole, "{last:?} from {kind}, in place: {is_in_place}");
         }
         reader.finish(&[]).expect("log");
         writer.finish(&[]).expect("log");

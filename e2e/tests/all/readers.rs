@@ -69,8 +69,8 @@ fn leases_cost_no_request_to_the_store_and_none_for_a_warm_file() {
     let worker = WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() };
     let cluster = Cluster::start(1, &[worker]).expect("cluster");
     let endpoint = format!("endpoint={}", server.endpoint());
-    let ttl = format!("consistency=ttl={}", TTL.as_secs());
-    cluster.efc(&["dataset", "create", "data", "s3://data", "-o", &endpoint, "-o", &ttl]).expect("dataset");
+    let ttl = format!("ttl={}", TTL.as_secs());
+    cluster.efc(&["dataset", "create", "data", "s3://data", "-o", &endpoint, "--consistency", &ttl]).expect("dataset");
     let mount = || Mount::start("dataset://data", &[&cluster.option()], &server.target().env()).expect("mount");
     let epoch = |mount: &Mount| {
         let path = mount.path.clone();

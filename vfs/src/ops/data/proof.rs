@@ -93,7 +93,9 @@ impl Versions {
             return Ok(None);
         }
         let Some((last, _)) = served.last() else {
-            let fits = new.attr.size == old.attr.size || is_same_file && self.may_resize(inode, new, how).await?;
+            let continues = old.attr.size == 0 && how.is_at_end;
+            let fits =
+                continues || new.attr.size == old.attr.size || is_same_file && self.may_resize(inode, new, how).await?;
             return Ok(if fits { proof(true) } else { None });
         };
         let has_grown = new.attr.size > old.attr.size;
@@ -205,10 +207,8 @@ impl Versions {
     }
 
     /// Learns the identity of an object that may be open, if the store tells it soon.
-    pub(crate) async fn identify_if_read(&self, inode: &Inode) {
-        if inode.was_read() {
-            drop(tokio::time::timeout(STAT_TIMEOUT, self.identify(inode)).await);
-        }
+    pub(crate) async fn identify_soon(&self, inode: &Inode) {
+        drop(tokio::time::timeout(STAT_TIMEOUT, self.identify(inode)).await);
     }
 
     /// Compares at most about `sample` of the `served` segments with `new`. If it `is_append`, the

@@ -235,7 +235,7 @@ impl Versions {
             is_current = new.version == old.version && self.meta.shows_alike(&old.attr, &new.attr);
             if is_current {
                 // A program that waits at the end of a file may be following a log.
-                self.identify_if_read(inode).await;
+                self.identify_soon(inode).await;
             } else if is_strict {
                 self.meta.expire_stale_inode(inode);
             }

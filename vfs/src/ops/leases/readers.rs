@@ -89,8 +89,8 @@ impl Recalls {
         for inode in inodes {
             let was_valid = inode.is_name_verified() || inode.is_fresh();
             if was_valid && inode.kind == FileKind::File && matches!(scope, Scope::File(..)) {
-                // The writer is waiting, so the object is still the one that was read.
-                self.versions.identify_if_read(&inode).await;
+                // The writer is waiting, so the object is still the one that may be open.
+                self.versions.identify_soon(&inode).await;
             }
             self.meta.acls.invalidate(&inode);
             inode.invalidate();

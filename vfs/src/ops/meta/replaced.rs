@@ -86,6 +86,7 @@ impl Metadata {
                 overlay.forget_attributes(&node);
             }
             if self.files.is_open(inode.id) && node.attr.size != inode.size() {
+                self.give_up_name(inode);
                 return gone();
             }
             let may_show = unless_gone(self.may_show(inode, &node).await)?;
