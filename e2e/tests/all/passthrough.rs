@@ -106,6 +106,9 @@ print(round((pss() - before) / len(maps[0])))";
     assert_eq!(other.stats()?["tiers"]["local_worker"]["bytes"], SIZE, "{}", other.stats()?);
 
     let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(one.path.join("model"))?;
+    let mut unaligned = [0; 1000];
+    direct.read_exact_at(&mut unaligned, 77)?;
+    assert_eq!(unaligned, MODEL[77..1077]);
     scene.cluster.workers[0].kill();
     ensure!(is_passed_through(&one)?, "an open file needs no worker");
     drop(direct);

@@ -127,12 +127,14 @@ impl Passthrough {
             self.register(inode, file).inspect(|_| is_first = true)
         });
         let Some(OpenBacking { id, .. }) = backing else { return Ok(OpenOut { fh: by.unique, ..CACHED }) };
+        // The cache's disk would refuse an unaligned direct read, which works on any other file.
+        let direct = is_limited || flags & libc::O_DIRECT != 0;
         // No read will be seen. Later opens share the pages, so only the first counts the bytes.
-        let bytes = if is_first { now.attr.size } else { 0 };
+        let bytes = if is_first && !direct { now.attr.size } else { 0 };
         self.source.activity.served(by.pid, ReadTier::LocalWorker, bytes);
         counter!("efc_fuse_passthrough_opens_total").increment(1);
-        // With `direct`, reads come here to be paced, and only mappings pass through.
-        Ok(OpenOut { fh: by.unique, direct: is_limited, keeps_pages: false, skips_flush: true, backing: id })
+        // With `direct`, reads come here, and only mappings pass through.
+        Ok(OpenOut { fh: by.unique, direct, keeps_pages: false, skips_flush: true, backing: id })
     }
 
     async fn ask_worker(&self, inode: &Inode) -> Option<Arc<File>> {
