@@ -4,7 +4,7 @@
 //! not retried here. Some stores list one ETag but expect another in requests, in which case a copy
 //! is repeated once (see `listed`).
 
-use super::version::{ParsedLocator, file_locator, parse_locator};
+use super::version::{ParsedLocator, Version, file_locator, parse_locator};
 use super::{Cursor, ObjectBackend, PAGE_KEYS, copy, directory, not_a_directory};
 use crate::names::KEY_BYTES_MAX;
 use crate::objects::{Body, Condition, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart};
@@ -46,6 +46,9 @@ impl Objects for ObjectBackend {
         source: (&Bytes, &Bytes),
         range: Range<u64>,
     ) -> Result<UploadedPart> {
+        if Version::decode(source.1)?.is_link() {
+            return self.copy_part_of_link(locator, upload, number, source, range).await;
+        }
         let expected = self.listed.version_for_get(source.0, source.1);
         let refusal = match self.copy_part(locator, upload, number, source.0, &expected, range.clone()).await {
             Err(e) if e.is(Kind::Stale) => e,
@@ -84,6 +87,9 @@ impl Objects for ObjectBackend {
         metadata: Option<&Metadata>,
         condition: &Condition,
     ) -> Result<Node> {
+        if Version::decode(source.1)?.is_link() {
+            return self.copy_link(source, target, metadata, condition).await;
+        }
         if copy::size_of(source.1)? > copy::SINGLE_BYTES_MAX {
             return copy::by_parts(self, source, target, metadata, condition, copy::PART_BYTES).await;
         }

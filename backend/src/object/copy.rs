@@ -12,7 +12,7 @@ use super::multipart::{copy_extra_timeout, map_copy_error};
 use super::version::{Version, key_of};
 use super::{document, metadata};
 use crate::objects::{Condition, Metadata, Objects};
-use crate::upload::{CONCURRENT_COPIES, Parts, Upload};
+use crate::upload::{CONCURRENT_COPIES, PART_BYTES_MIN, Parts, Upload};
 use bytes::Bytes;
 use efc_common::node::Node;
 use efc_common::{Kind, Result};
@@ -96,7 +96,7 @@ impl ObjectBackend {
     }
 }
 
-fn http_date(secs: i64) -> Option<HeaderValue> {
+pub(super) fn http_date(secs: i64) -> Option<HeaderValue> {
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(u64::try_from(secs).ok()?);
     HeaderValue::from_str(&httpdate::fmt_http_date(time)).ok()
 }
@@ -125,6 +125,8 @@ pub async fn by_parts(
             &found
         }
     };
+    // The parts of a link pass through memory.
+    let part_bytes = if Version::decode(source.1)?.is_link() { PART_BYTES_MIN } else { part_bytes };
     let parts = Parts::new(size, part_bytes);
     let upload = Upload { objects, locator: target, metadata: m, condition, parts, concurrency: CONCURRENT_COPIES };
     let copy = |id, number, range| async move { objects.part_copy(target, &id, number, source, range).await };

@@ -37,7 +37,7 @@ impl ObjectBackend {
             return self.delete_objects(&locators, &[]).await;
         }
         let etag = |node: &Node| match key_of(&node.locator) {
-            Ok(key) if !key.ends_with(b"/") => Ok(Version::decode(&node.version)?.etag),
+            Ok(key) if !key.ends_with(b"/") => Ok(Version::decode(&node.version)?.store_etag().to_vec()),
             _ => Ok(Vec::new()),
         };
         let etags = nodes.iter().map(etag).collect::<Result<Vec<_>>>()?;

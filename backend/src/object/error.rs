@@ -5,6 +5,7 @@
 //! suggest a fix.
 
 use super::list::{Element, each_element};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use efc_common::error::Reason;
 use efc_common::{Error, Kind, Retry};
 use http::{HeaderMap, StatusCode};
@@ -108,7 +109,9 @@ impl Document {
 
 /// Builds the error for a failed response, and also returns the parsed error document.
 pub(crate) fn refused(about: &StoreInfo, status: StatusCode, headers: &HeaderMap, body: &[u8]) -> (Error, Document) {
-    let mut d = Document::parse(body);
+    // The response to a HEAD has no body, so OSS sends the document in a header.
+    let in_header = headers.get("x-oss-err").and_then(|text| BASE64_STANDARD.decode(text).ok());
+    let mut d = Document::parse(in_header.as_deref().filter(|_| body.is_empty()).unwrap_or(body));
     if let Some(code) = headers.get("x-ms-error-code").and_then(|v| v.to_str().ok()) {
         d.code = super::azure::usual_code(code).chars().take(QUOTE_CHARS).collect();
     } else if status == StatusCode::UNAUTHORIZED && d.code == "Refused" {

@@ -194,11 +194,11 @@ impl ListParser {
 }
 
 fn version_of(fields: Fields) -> std::result::Result<Version, &'static str> {
-    if fields.symlink {
-        return Err("OSS symbolic links are not shown");
-    }
     let size = fields.size.ok_or("the server lists no size for it")?;
     let mtime_secs = fields.mtime.ok_or("the server lists no modification time for it")?.as_second();
+    if fields.symlink {
+        return Ok(Version::broken_link(mtime_secs));
+    }
     let etag = fields.etag;
     if etag.len() > ETAG_BYTES_MAX || etag.iter().any(u8::is_ascii_control) {
         return Err("its ETag cannot be used");
@@ -283,10 +283,11 @@ mod tests {
     fn an_encoded_page_is_parsed() {
         let page = parse(PAGE.as_bytes()).expect("page");
         let version = Version { size: 12, mtime_secs: 1_767_225_601, etag: b"ab-1".to_vec() };
-        assert_eq!(page.objects, [Object { key: b"d/a b+c\n\xff".to_vec(), version }]);
+        let link = Object { key: b"d/link".to_vec(), version: Version::broken_link(1_767_225_601) };
+        assert_eq!(page.objects, [Object { key: b"d/a b+c\n\xff".to_vec(), version }, link]);
         assert_eq!(page.prefixes, [b"d/e//".to_vec()]);
         assert_eq!(page.next.as_deref(), Some("a&b=="));
-        assert_eq!(page.unusable.iter().map(|(k, _)| &k[..]).collect::<Vec<_>>(), [&b"d/link"[..], b"d/odd"]);
+        assert_eq!(page.unusable.iter().map(|(k, _)| &k[..]).collect::<Vec<_>>(), [b"d/odd"]);
     }
 
     #[test]

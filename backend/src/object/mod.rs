@@ -19,6 +19,7 @@
 //! - `version` encodes versions and locators. `listed` handles stores whose listings and GETs
 //!   return different ETags, and `history` reads the versions that have been replaced. `sums` finds
 //!   their checksums.
+//! - `links` follows the symbolic links of OSS.
 //! - `change` is the entry point for writes, which `put`, `multipart`, `copy` and `delete`
 //!   implement. `document` handles their XML, and `probe` detects which preconditions the store
 //!   enforces.
@@ -39,6 +40,7 @@ mod fuzz;
 mod google;
 mod headers;
 mod history;
+mod links;
 mod list;
 mod listed;
 mod metadata;
@@ -392,7 +394,9 @@ impl ObjectBackend {
     }
 
     async fn list_page(&self, query: &[(&'static str, &[u8])]) -> Result<ListResponse> {
-        list::parse(&self.client.get(b"", query).await?)
+        let mut page = list::parse(&self.client.get(b"", query).await?)?;
+        self.follow_links(&mut page).await?;
+        Ok(page)
     }
 }
 
@@ -423,10 +427,14 @@ fn head_version(headers: &HeaderMap) -> Result<Version> {
     let size = text(header::CONTENT_LENGTH).and_then(|v| v.parse().ok()).ok_or_else(|| bad("Content-Length"))?;
     let mtime_secs = last_modified(headers).ok_or_else(|| bad("Last-Modified"))?;
     let etag = headers.get(header::ETAG).map_or(&b""[..], |v| bare_etag(v.as_bytes())).to_vec();
-    if etag.len() > ETAG_BYTES_MAX {
+    let mut version = Version { size, mtime_secs, etag };
+    if links::is_followed(headers) {
+        version = version.through_link();
+    }
+    if version.etag.len() > ETAG_BYTES_MAX {
         return Err(bad("ETag"));
     }
-    Ok(Version { size, mtime_secs, etag })
+    Ok(version)
 }
 
 fn last_modified(headers: &HeaderMap) -> Option<i64> {

@@ -195,7 +195,7 @@ impl ObjectBackend {
             Condition::Version(version) | Condition::VersionIfPresent(version)
                 if is_untested && self.client.dialect == Dialect::S3 =>
             {
-                let etag = Version::decode(version)?.etag;
+                let etag = Version::decode(version)?.store_etag().to_vec();
                 if etag.is_empty() { Ok(None) } else { if_match(header::IF_MATCH, &etag).map(Some) }
             }
             _ => Ok(None),
@@ -209,7 +209,7 @@ impl ObjectBackend {
             Condition::Any => Ok(Vec::new()),
             Condition::Absent if self.conditions().await?.absent => Ok(vec![self.client.absent_header()]),
             Condition::Version(version) | Condition::VersionIfPresent(version) => {
-                let etag = Version::decode(version)?.etag;
+                let etag = Version::decode(version)?.store_etag().to_vec();
                 if !etag.is_empty() && self.client.dialect == Dialect::S3 && self.conditions().await?.version {
                     if matches!(condition, Condition::Version(_)) && !self.conditions().await?.removal {
                         self.check(locator, condition).await?;
@@ -299,7 +299,10 @@ impl ObjectBackend {
             }
             call.headers.clear();
         }
-        Ok(self.client.send(&call).await?.into_parts().0.headers)
+        match self.client.send(&call).await {
+            Ok(answer) => Ok(answer.into_parts().0.headers),
+            Err(e) => self.head_of_broken_link(key, e).await,
+        }
     }
 }
 

@@ -11,7 +11,7 @@
 
 use super::client::{BucketClient, Dialect, StoreRequest};
 use super::version::{Version, bare_etag};
-use super::{google, last_modified};
+use super::{google, last_modified, links};
 use crate::ByteStream;
 use bytes::Bytes;
 use efc_common::span::TimedSpan;
@@ -55,7 +55,7 @@ pub(super) async fn read(
     if is_google {
         headers.push(ACCEPT_GZIP);
     } else if !version.etag.is_empty() {
-        headers.push((header::IF_MATCH, header_value(&[b"\"", &version.etag[..], b"\""].concat())?));
+        headers.push((header::IF_MATCH, header_value(&[b"\"", version.store_etag(), b"\""].concat())?));
     }
     if client.dialect == Dialect::Oss {
         // Without this header, OSS returns the whole object for a range past the end.
@@ -67,7 +67,9 @@ pub(super) async fn read(
     };
     let get = |headers| async move {
         let call = StoreRequest { headers, query, ..StoreRequest::new(Method::GET, key) };
-        client.send(&call).await.map_err(|e| match e.kind() {
+        let answer = client.send(&call).await;
+        let answer = if version.is_broken_link() { answer.map_err(links::explain) } else { answer };
+        answer.map_err(|e| match e.kind() {
             Kind::NotFound if e.context("code") != Some("NoSuchBucket") => stale("it was removed").caused_by(e),
             _ => e,
         })
@@ -103,7 +105,7 @@ fn stale(what: &str) -> Error {
 /// Checks that the response headers match `version` and `range`.
 fn check(status: StatusCode, headers: &HeaderMap, version: &Version, range: &Range<u64>) -> Result<()> {
     let etag = headers.get(header::ETAG).map_or(&b""[..], |v| bare_etag(v.as_bytes()));
-    if !version.etag.is_empty() && etag != version.etag {
+    if !version.etag.is_empty() && etag != version.store_etag() {
         return Err(stale("its ETag differs"));
     }
     // Without an ETag, we can only compare the modification time.

@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(names(page(b"t/", flat(&keys, true), false)), ["t/b/", "t/b/c/", "t/m/n/", "t/x/y/"]);
         let unsorted: [&[u8]; 3] = [b"t/b/1", b"t/a/1", b"t/c/1"];
         assert!(page(b"t/", flat(&unsorted, true), true).dirs.is_empty());
-        let with_link = ListResponse { unusable: vec![(b"t/b/link".to_vec(), "a link")], ..flat(&unsorted, false) };
-        assert_eq!(names(page(b"t/", with_link, true)), ["t/a/", "t/c/"]);
+        let with_odd = ListResponse { unusable: vec![(b"t/b/odd".to_vec(), "no size")], ..flat(&unsorted, false) };
+        assert_eq!(names(page(b"t/", with_odd, true)), ["t/a/", "t/c/"]);
     }
 }

@@ -84,6 +84,10 @@ impl ObjectBackend {
 
     /// See [`crate::Backend::verifier`]. The store describes only the current version.
     pub(super) async fn find_verifier(&self, key: &[u8], version: &Version) -> Result<Option<Verifier>> {
+        // OSS sends the link's own checksum.
+        if version.is_link() {
+            return Ok(None);
+        }
         let headers = match self.head_with_sums(key, None).await {
             Err(e) if e.is(Kind::NotFound) => return Ok(None),
             headers => headers?,

@@ -13,6 +13,9 @@
 //!   listing or HEAD.
 //! - Changing only the metadata, by copying an object onto itself, does not invalidate cached data.
 //!
+//! For a symbolic link of OSS, the size and the ETag are those of its target, and the ETag follows
+//! the text `link `.
+//!
 //! The mtime has whole seconds, because some stores report fractions in LIST but none do in HEAD.
 //!
 //! # Locators
@@ -27,6 +30,10 @@ use efc_common::{Error, Kind, Result};
 
 const LAYOUT: u8 = 2;
 const HEAD_BYTES: usize = 17;
+/// Starts the ETag of a link. A store's own ETag has no spaces.
+const LINK: &[u8] = b"link ";
+/// Stands for the ETag of a target that cannot be reached.
+const NO_TARGET: &[u8] = b"none";
 
 /// The maximum length of an ETag in a version.
 pub(crate) const ETAG_BYTES_MAX: usize = 200;
@@ -43,6 +50,30 @@ pub(crate) struct Version {
 }
 
 impl Version {
+    /// Returns the version of a link to an object with this version.
+    pub(super) fn through_link(self) -> Version {
+        Version { etag: [LINK, &self.etag].concat(), ..self }
+    }
+
+    /// Returns the version of a link that has not been followed. It has a byte, because a reader
+    /// would take an empty file for the truth.
+    pub(super) fn broken_link(mtime_secs: i64) -> Version {
+        Version { size: 1, mtime_secs, etag: NO_TARGET.into() }.through_link()
+    }
+
+    pub(super) fn is_link(&self) -> bool {
+        self.etag.starts_with(LINK)
+    }
+
+    pub(super) fn is_broken_link(&self) -> bool {
+        self.etag.strip_prefix(LINK) == Some(NO_TARGET)
+    }
+
+    /// Returns the ETag that the store sends and expects.
+    pub(super) fn store_etag(&self) -> &[u8] {
+        self.etag.strip_prefix(LINK).unwrap_or(&self.etag)
+    }
+
     /// Encodes the version. The time is included only if there is no ETag.
     pub(crate) fn encode(&self) -> Bytes {
         let mtime_secs = if self.etag.is_empty() { self.mtime_secs } else { 0 };
@@ -70,7 +101,7 @@ impl Version {
 
 /// Returns the store's ETag in the version of an object, without quotes.
 pub fn etag_of(version: &[u8]) -> Option<String> {
-    String::from_utf8(Version::decode(version).ok()?.etag).ok().filter(|etag| !etag.is_empty())
+    String::from_utf8(Version::decode(version).ok()?.store_etag().into()).ok().filter(|etag| !etag.is_empty())
 }
 
 /// Strips the quotes and any `W/` prefix from an ETag.

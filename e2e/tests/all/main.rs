@@ -38,6 +38,7 @@ mod names;
 mod node;
 mod oddities;
 mod operations;
+mod oss_links;
 mod others;
 mod outside;
 mod ownership;

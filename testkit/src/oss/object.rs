@@ -429,11 +429,7 @@ pub(super) fn put_symlink(req: &Req, state: &mut Buckets) -> HandlerResult {
     let target = target.ok_or_else(|| ApiError::invalid_argument("x-oss-symlink-target is missing."))?;
     let bucket = bucket_mut(state, req)?;
     check_overwrite(req, bucket, &req.key)?;
-    let target: Vec<u8> = percent_decode_str(target).collect();
-    let mut object = Object::normal(req.dialect, Bytes::new(), kept_headers(req));
-    object.etag = crate::sign::hex(&Md5::digest(&target)).to_ascii_uppercase();
-    object.kind = ObjectKind::Symlink;
-    object.target = Some(target);
+    let object = Object::link(percent_decode_str(target).collect(), kept_headers(req));
     let reply = Reply::new(200).header("etag", format!("\"{}\"", object.etag));
     bucket.objects.insert(req.key.clone(), Arc::new(object));
     Ok(reply)

@@ -178,6 +178,12 @@ impl OssServer {
         state.entry(bucket.to_string()).or_default().objects.insert(key.as_ref().to_vec(), Arc::new(object));
     }
 
+    /// Stores a symbolic link to the key `target`, creating the bucket if needed.
+    pub fn link(&self, bucket: &str, key: &str, target: &str) {
+        let link = Arc::new(Object::link(target.into(), BTreeMap::new()));
+        self.shared.state.lock().entry(bucket.to_string()).or_default().objects.insert(key.into(), link);
+    }
+
     /// Returns the content of an object.
     pub fn get(&self, bucket: &str, key: impl AsRef<[u8]>) -> Option<Bytes> {
         self.shared.state.lock().get(bucket)?.objects.get(key.as_ref()).map(|o| o.content())

@@ -79,6 +79,13 @@ impl Object {
         }
     }
 
+    /// Creates a symbolic link to the key `target`.
+    pub(super) fn link(target: Vec<u8>, headers: BTreeMap<String, String>) -> Object {
+        let etag = etag_text(Dialect::Oss, &Md5::digest(&target));
+        let empty = Object::normal(Dialect::Oss, Bytes::new(), headers);
+        Object { etag, kind: ObjectKind::Symlink, target: Some(target), ..empty }
+    }
+
     /// Returns a copy of this object with `more` appended. As in OSS, the ETag changes but is not a
     /// digest of the content.
     pub(super) fn appended(&self, dialect: Dialect, more: Bytes) -> Object {
