@@ -45,6 +45,7 @@ use efc_common::acl::Acls;
 use efc_common::id::SourceId;
 use efc_common::identity::Identity;
 use efc_common::node::{Entry, Node};
+use futures::TryStreamExt;
 use futures::stream::{self, BoxStream};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -162,6 +163,16 @@ pub fn headers_among(xattrs: &[(Bytes, Bytes)]) -> HttpHeaders {
 /// with an error.
 pub type ByteStream = BoxStream<'static, Result<Bytes>>;
 
+/// Streams the whole content of a file.
+pub type ContentOf<'a> = dyn Fn(Node) -> ByteStream + Sync + 'a;
+
+/// Streams the whole content of `file` from `backend`.
+pub fn content_of(backend: &DynBackend, file: Node) -> ByteStream {
+    let backend = backend.clone();
+    let read = async move { backend.read(&file.locator, &file.version, 0..file.attr.size).await };
+    Box::pin(stream::once(read).try_flatten())
+}
+
 /// Read access to an origin.
 ///
 /// A locator identifies a file, and a version identifies its content. Both are opaque to callers.
@@ -227,6 +238,14 @@ pub trait Backend: Send + Sync + 'static {
     /// version.
     async fn verifier(&self, _file: &Node) -> Result<Option<Verifier>> {
         Ok(None)
+    }
+
+    /// Returns the origin's current version of a snapshot's `file`, whose own version is gone, if
+    /// that has the same content. `path` has the form `/a/b`, and `content` reads the candidate.
+    ///
+    /// Fails with [`efc_common::Kind::Stale`] unless all of its bytes prove that.
+    async fn stand_in(&self, _path: &[u8], _file: &Node, _content: &ContentOf<'_>) -> Result<Bytes> {
+        Err(efc_common::Error::new(efc_common::Kind::Stale, "the file has changed"))
     }
 
     /// Returns the directory above `dir`, even outside the source. At the top of an export, that is

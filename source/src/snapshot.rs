@@ -9,7 +9,7 @@ use crate::remembered::Remembered;
 use crate::review::require_objects;
 use crate::spec::{MountSpec, SourceArg};
 use efc_backend::connect::Connected;
-use efc_catalog::snapshot::{Index, IndexStore, Manifest, SnapshotBackend, SnapshotBuilder};
+use efc_catalog::snapshot::{Checksums, Index, IndexStore, Manifest, SnapshotBackend, SnapshotBuilder};
 use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;
 use efc_client::peers::Peers;
@@ -117,7 +117,9 @@ impl Finder {
         let workers = Some(&self.peers);
         let progress = &Default::default();
         let reads_acls = self.reads_acls;
-        let builder = SnapshotBuilder { source, origin, workers, store, shares_pages: false, reads_acls, progress };
+        let checksums = Checksums::IfQuick;
+        let builder =
+            SnapshotBuilder { source, origin, workers, store, shares_pages: false, reads_acls, checksums, progress };
         builder.build("", FIRST).await?.to_wire(location.as_ref())
     }
 
@@ -125,8 +127,11 @@ impl Finder {
         let bytes = self.memory_bytes / MEMORY_SHARE;
         let index =
             open_index(snapshot, self.location.clone(), &self.source, &self.origin, Some(&self.peers), bytes).await?;
-        let Manifest { name, digest, files, .. } = index.manifest();
+        let Manifest { name, digest, files, hidden, .. } = index.manifest();
         info!(name, digest, files, "showing a snapshot");
+        if *hidden > 0 {
+            warn!(name, hidden, "the snapshot lacks names of its source; create a new one");
+        }
         Ok(index)
     }
 }
@@ -185,6 +190,25 @@ impl MountedSnapshot {
         (join(&self.finder.source.url(), &index.manifest().name), index.manifest().digest.clone())
     }
 
+    /// Returns the snapshot that a new mount with the same options would show, if it is another.
+    pub(crate) async fn newer(&self) -> Result<Option<Snapshot>> {
+        let latest = match self.finder.wanted.as_str() {
+            LATEST => self.finder.find().await?,
+            AUTO => match self.finder.find().await {
+                // This mount's index is private.
+                Err(e) if e.is(Kind::NotFound) || e.is(Kind::PermissionDenied) && self.is_private() => return Ok(None),
+                found => found?,
+            },
+            _ => return Ok(None),
+        };
+        Ok(Some(latest).filter(|latest| self.remembered.snapshot().as_ref() != Some(latest)))
+    }
+
+    /// Returns whether `snapshot=auto` has had to keep the index on this host.
+    fn is_private(&self) -> bool {
+        self.remembered.snapshot().is_some_and(|shown| !shown.index_json.is_empty())
+    }
+
     /// Moves to the latest snapshot, if the mount asks for that. The caller then invalidates all
     /// names.
     ///
@@ -192,18 +216,7 @@ impl MountedSnapshot {
     /// Fails if that snapshot cannot be opened, or if the mount is an EROFS view.
     pub async fn advance(&self) -> Result<()> {
         let _alone = self.moving.lock().await;
-        let latest = match self.finder.wanted.as_str() {
-            LATEST => self.finder.find().await?,
-            AUTO => match self.finder.find().await {
-                // This mount's index is private.
-                Err(e) if e.is(Kind::NotFound) => return Ok(()),
-                found => found?,
-            },
-            _ => return Ok(()),
-        };
-        if self.remembered.snapshot().as_ref() == Some(&latest) {
-            return Ok(());
-        }
+        let Some(latest) = self.newer().await? else { return Ok(()) };
         if self.is_view {
             let text = format!("an EROFS view cannot change; mount the snapshot `{}` by its name", latest.name);
             return Err(Error::new(Kind::Unsupported, text));

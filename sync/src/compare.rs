@@ -3,7 +3,7 @@
 //! Both trees may change meanwhile, the destination by another run. A path that fails for such a
 //! reason is looked up again on both sides, and starts afresh.
 
-use crate::download::{interrupted, sums_of};
+use crate::download::{interrupted, stand_in, sums_of};
 use crate::gate::UsageAfter;
 use crate::links::leaves_tree;
 use crate::rights::fill_in;
@@ -464,6 +464,9 @@ impl SyncRun<'_> {
             let Some(now) = self.look_up_again(path, dirs.0, &entry.name, false).await? else { return Ok(true) };
             to = self.find_copy(dirs.1, &now.name, false).await?;
             entry = now;
+            if self.from.origin.backend.capabilities().is_index && entry.node.attr.kind == FileKind::File {
+                entry.node = stand_in(&self.from.origin.backend, path, entry.node).await?;
+            }
         }
     }
 

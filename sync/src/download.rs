@@ -8,6 +8,7 @@ use efc_backend::connect::Connected;
 use efc_backend::object::etag_of;
 use efc_backend::objects::{Body, body_bytes};
 use efc_backend::upload::{PART_BYTES_MIN, Parts};
+use efc_backend::{DynBackend, content_of};
 use efc_common::id::hex;
 use efc_common::limit::ByteBudget;
 use efc_common::node::Node;
@@ -27,6 +28,12 @@ pub(crate) const CONCURRENT_CHUNKS: usize = 8;
 const INLINE_BYTES_MAX: u64 = 64 << 10;
 /// The memory for the chunks of all transfers in this process.
 static MEMORY: LazyLock<ByteBudget> = LazyLock::new(|| ByteBudget::new(128 << 20));
+
+/// Gives the file of a `snapshot` at `path` the version that the origin has its content under now.
+pub(crate) async fn stand_in(snapshot: &DynBackend, path: &[u8], file: Node) -> Result<Node> {
+    let version = snapshot.stand_in(path, &file, &|file| content_of(snapshot, file)).await?;
+    Ok(Node { version, ..file })
+}
 
 pub(crate) fn interrupted() -> Error {
     Error::new(Kind::Cancelled, "the run was interrupted")

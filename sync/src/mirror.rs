@@ -6,7 +6,7 @@
 //! Each run writes that marker again. The next one checks the copies that have been written since.
 
 use crate::compare::Extra;
-use crate::download::interrupted;
+use crate::download::{interrupted, stand_in};
 use crate::{SyncAction, SyncRun, Transfer, is_race};
 use bytes::Bytes;
 use efc_backend::mirror::{copy_bytes, is_intact, name_of};
@@ -154,7 +154,12 @@ impl SyncRun<'_> {
                 if is_whole && !damaged.lock().contains(&name) {
                     return self.observer.acted(SyncAction::Keep, &path);
                 }
-                match self.copy(&path, Transfer::new(node, dir.clone(), name.clone(), true)).await {
+                let copy = |node| self.copy(&path, Transfer::new(node, dir.clone(), name.clone(), true));
+                let mut copied = copy(node.clone()).await;
+                if !is_live && copied.as_ref().is_err_and(|e| e.is(Kind::Stale)) {
+                    copied = async { copy(stand_in(tree, &path, node).await?).await }.await;
+                }
+                match copied {
                     Ok(()) => _ = damaged.lock().remove(&name),
                     // A mirror need not have a version that is gone.
                     Err(e) if is_live && e.is(Kind::Stale) => self.vanished(&path),

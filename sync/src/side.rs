@@ -171,7 +171,7 @@ impl SyncSide {
 
     /// Returns the top directory of the tree.
     pub(crate) async fn top(&self) -> Result<Node> {
-        let mut dir = match self.spec.kind.is_local() {
+        let mut dir = match self.spec.kind.is_local() && !self.origin.backend.capabilities().is_index {
             // Links may lead elsewhere, so the backend can start further up.
             true => self.origin.backend.getattr(&self.spec.path.clone().into()).await?,
             false => self.origin.backend.root().await?,

@@ -3,6 +3,7 @@
 //! Mount options override the origin's values. Defaults apply when neither provides a value.
 
 use crate::IO_BYTES;
+use crate::read::source::DataSource;
 use efc_common::node::{Attr, FileKind};
 
 /// The smallest buffer with which `cat` and `cp` read anyway.
@@ -76,6 +77,12 @@ pub(crate) fn type_bits(kind: FileKind) -> u32 {
 /// allocated space.
 pub(crate) fn blocks(attr: &Attr) -> u64 {
     attr.used.unwrap_or(attr.size).div_ceil(512)
+}
+
+/// Returns `st_nlink`. A directory of a bucket has 1, which stands for "unknown". With 2, `find` and
+/// Perl would conclude that it has no subdirectories.
+pub(crate) fn links(attr: &Attr, source: &DataSource) -> u32 {
+    if attr.kind == FileKind::Directory && !source.counts_subdirectories() { attr.nlink.min(1) } else { attr.nlink }
 }
 
 /// Returns `st_blksize`, which Python and C take as the size of their buffers.

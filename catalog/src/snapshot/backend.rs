@@ -5,11 +5,12 @@
 
 use super::index::Index;
 use super::page::IndexEntry;
+use super::stand_in::StandIns;
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_backend::checksum::Verifier;
-use efc_backend::{Backend, ByteStream, Capabilities, DynBackend, FsStats, ListPage, Right};
+use efc_backend::{Backend, ByteStream, Capabilities, ContentOf, DynBackend, FsStats, ListPage, Right};
 use efc_common::id::SourceId;
 use efc_common::node::{Entry, FileKind, Node};
 use efc_common::{Error, Kind, Result};
@@ -24,6 +25,7 @@ const PAGE_ENTRIES: u64 = 1000;
 pub struct SnapshotBackend {
     index: ArcSwap<Index>,
     origin: DynBackend,
+    stand_ins: StandIns,
 }
 
 fn shown(entry: IndexEntry) -> Node {
@@ -40,7 +42,7 @@ fn path_in(locator: &[u8]) -> Result<&[u8]> {
 impl SnapshotBackend {
     /// Shows `index`, whose files are at `origin`.
     pub fn new(index: Index, origin: DynBackend) -> Arc<SnapshotBackend> {
-        Arc::new(SnapshotBackend { index: ArcSwap::from_pointee(index), origin })
+        Arc::new(SnapshotBackend { index: ArcSwap::from_pointee(index), origin, stand_ins: StandIns::default() })
     }
 
     /// Returns the index that is shown now.
@@ -102,6 +104,10 @@ impl Backend for SnapshotBackend {
 
     async fn verifier(&self, file: &Node) -> Result<Option<Verifier>> {
         self.origin.verifier(file).await
+    }
+
+    async fn stand_in(&self, path: &[u8], file: &Node, content: &ContentOf<'_>) -> Result<Bytes> {
+        self.stand_ins.find(&self.origin, self.index().get(path).await?, file, content).await
     }
 
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {

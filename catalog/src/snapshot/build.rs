@@ -1,9 +1,10 @@
 //! Creates a snapshot: lists the source, completes its entries and stores the new pages.
 
+use super::checksums::{Checksums, Recorder};
 use super::index::Index;
 use super::manifest::{FORMAT, Manifest, Pack, TopPlace};
-use super::page::{Hash, Totals, decode_record, encode_record, key_in, locate, split_key};
-use super::scan::{CONCURRENT_REQUESTS, Scanner};
+use super::page::{Content, Hash, Totals, decode_record, encode_record, key_in, locate, path_of, split_key};
+use super::scan::{CONCURRENT_REQUESTS, Scanner, cannot_show};
 use super::sort::Sorter;
 use super::store::{IndexStore, pack_name};
 use super::writer::TreeWriter;
@@ -29,6 +30,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 const BATCH_ENTRIES: usize = 4096;
 /// A snapshot with more packs is not shared, so that no manifest grows without end.
 const PACKS_MAX: usize = 2000;
+
+/// The memory for the pages of the previous snapshot, which is read in order.
+const BASE_CACHE_BYTES: u64 = 16 << 20;
 
 /// How far a build has come.
 #[derive(Debug, Default)]
@@ -57,6 +61,8 @@ pub struct SnapshotBuilder<'a> {
     pub shares_pages: bool,
     /// Whether to look for ACLs. On a NAS, that costs a request for each file.
     pub reads_acls: bool,
+    /// Which files get a checksum.
+    pub checksums: Checksums,
     /// Is updated as the build goes on.
     pub progress: &'a BuildProgress,
 }
@@ -79,6 +85,14 @@ fn narrowed(mode: u32, acl: &Acl) -> u32 {
         others &= if matches!(whom, Whom::User(_) | Whom::Group(_)) { bits & mask } else { 7 };
     }
     mode & !0o77 | group << 3 | others
+}
+
+/// Returns the pages of `base` that a new index may refer to.
+async fn known_pages(base: &Index) -> Result<HashMap<Hash, Place>> {
+    let mut known = HashMap::new();
+    let fits = |place: &Place| base.manifest().packs.contains_key(&place.pack);
+    base.each_page(|hash, place| known.extend(hash.try_into().ok().zip(Some(place).filter(fits)))).await?;
+    Ok(known)
 }
 
 impl SnapshotBuilder<'_> {
@@ -136,15 +150,14 @@ impl SnapshotBuilder<'_> {
         if is_taken { Err(taken()) } else { published.and(built) }
     }
 
-    /// Returns the pages of `base` that a new index may refer to.
-    async fn known_pages(&self, base: &Manifest) -> Result<HashMap<Hash, Place>> {
-        let mut known = HashMap::new();
-        if self.store.is_complete(base).await? {
-            let index = Index::open(self.store.clone(), self.source.clone(), base.clone(), 0).await?;
-            let fits = |place: &Place| base.packs.contains_key(&place.pack);
-            index.each_page(|hash, place| known.extend(hash.try_into().ok().zip(Some(place).filter(fits)))).await?;
+    /// Opens the previous snapshot, unless it has lost a pack.
+    async fn open_base(&self, base: Option<Manifest>) -> Result<Option<Index>> {
+        match base {
+            Some(base) if self.store.is_complete(&base).await? => {
+                Index::open(self.store.clone(), self.source.clone(), base, BASE_CACHE_BYTES).await.map(Some)
+            }
+            _ => Ok(None),
         }
-        Ok(known)
     }
 
     /// Stores the index for `manifest`, and adds the id of each new pack to `written`.
@@ -154,24 +167,28 @@ impl SnapshotBuilder<'_> {
         base: Option<Manifest>,
         written: &mut Vec<u64>,
     ) -> Result<Manifest> {
+        let base = self.open_base(base).await?;
         let known = match &base {
-            Some(base) => self.known_pages(base).await?,
+            Some(base) => known_pages(base).await?,
             None => HashMap::new(),
         };
-        manifest.packs = base.map(|base| base.packs).unwrap_or_default();
+        manifest.packs = base.as_ref().map(|base| base.manifest().packs.clone()).unwrap_or_default();
         if let Some(objects) = &self.origin.objects {
             // A key that may not ask cannot read old versions either.
             manifest.is_versioned = objects.keeps_versions().await.unwrap_or(false);
         }
         let scanner = Scanner::new(self.source.clone(), self.origin.clone(), self.workers.cloned());
-        let (mut sorter, hidden) = scanner.scan(self.progress).await?;
+        let mut sorter = scanner.scan(self.progress).await?;
+        let recorder = Recorder::new(self, base, manifest.is_versioned);
         let mut writer = TreeWriter::new(known)?;
         let mut with_attributes = None;
         let mut top = None;
         while top.is_none() {
             let mut batch = self.next_batch(&mut sorter, &mut with_attributes)?;
-            let incomplete = Vec::from_iter(batch.iter_mut().filter(|draft| self.is_incomplete(&draft.node)));
-            stream::iter(incomplete).map(Ok).try_for_each_concurrent(CONCURRENT_REQUESTS, |d| self.complete(d)).await?;
+            let incomplete =
+                Vec::from_iter(batch.iter_mut().filter(|draft| self.is_incomplete(&draft.node, &recorder)));
+            let complete = |draft| self.complete(draft, &recorder);
+            stream::iter(incomplete).map(Ok).try_for_each_concurrent(CONCURRENT_REQUESTS, complete).await?;
             top = batch.is_empty().then(|| writer.finish()).transpose()?;
             for Draft { key, record, node: Node { attr, .. }, .. } in batch.into_iter().filter(|draft| !draft.is_gone) {
                 let is_dir = attr.kind == FileKind::Directory;
@@ -193,7 +210,7 @@ impl SnapshotBuilder<'_> {
         }
         let (hash, place) = top.unwrap_or_default();
         manifest.packs.retain(|id, _| writer.used.contains(id));
-        Ok(Manifest { digest: hex(&hash), top: TopPlace(place.pack, place.offset, place.length), hidden, ..manifest })
+        Ok(Manifest { digest: hex(&hash), top: TopPlace(place.pack, place.offset, place.length), ..manifest })
     }
 
     /// Returns the next entries, each once. `with_attributes` is the key of the latest directory
@@ -216,7 +233,7 @@ impl SnapshotBuilder<'_> {
                     loser = (std::mem::replace(&mut node, loser.0), std::mem::replace(&mut record, loser.1));
                 }
                 if self.origin.objects.is_some() && loser.0.attr.kind != node.attr.kind {
-                    self.rename_beside_dir(sorter, &key, loser.0);
+                    self.rename_beside_dir(sorter, &key, loser.0)?;
                 }
             }
             let has_attributes = with_attributes.as_ref().is_some_and(|dir| key.starts_with(dir));
@@ -227,16 +244,18 @@ impl SnapshotBuilder<'_> {
     }
 
     /// Gives an object the name that it has beside a directory of its own name.
-    fn rename_beside_dir(&self, sorter: &mut Sorter, key: &[u8], mut node: Node) {
+    fn rename_beside_dir(&self, sorter: &mut Sorter, key: &[u8], mut node: Node) -> Result<()> {
         let (dir, name) = split_key(key);
-        let Some(segment) = names::decode(name) else { return };
+        let Some(segment) = names::decode(name) else { return Ok(()) };
         locate(self.source, key, &mut node);
         let name = names::encode(&segment.bytes, true);
-        if name.len() <= names::NAME_BYTES_MAX {
-            let key = key_in(dir, &name);
-            let record = encode_record(self.source, &key, &node, Bytes::new());
-            sorter.insert((key.into(), record.into()));
+        if name.len() > names::NAME_BYTES_MAX {
+            return Err(cannot_show(&path_of(key), "its name is too long"));
         }
+        let key = key_in(dir, &name);
+        let record = encode_record(self.source, &key, &node, Content::default());
+        sorter.insert((key.into(), record.into()));
+        Ok(())
     }
 
     fn may_have_acl(&self, node: &Node) -> bool {
@@ -247,39 +266,62 @@ impl SnapshotBuilder<'_> {
             && node.attr.kind != FileKind::Symlink
     }
 
-    fn is_incomplete(&self, node: &Node) -> bool {
-        node.attr.partial || node.attr.kind == FileKind::Symlink || self.may_have_acl(node)
+    fn is_incomplete(&self, node: &Node, recorder: &Recorder<'_>) -> bool {
+        node.attr.partial || node.attr.kind == FileKind::Symlink || self.may_have_acl(node) || recorder.wants(node)
     }
 
-    /// Fetches what listings lack: an object's attributes, a link's target and the effect of an
-    /// ACL.
-    async fn complete(&self, draft: &mut Draft) -> Result<()> {
+    /// Fetches what listings lack: an object's attributes, a file's checksum, a link's target and
+    /// the effect of an ACL.
+    async fn describe(&self, path: &[u8], node: &mut Node, recorder: &Recorder<'_>) -> Result<Content> {
         let backend = &self.origin.backend;
-        let node = &mut draft.node;
-        let mut target = Bytes::new();
-        locate(self.source, &draft.key, node);
-        let fetch = async {
-            if node.attr.partial {
-                *node = node.clone().with_attributes(backend.getattr(&node.locator).await?);
-            }
-            if node.attr.kind == FileKind::Symlink {
-                target = backend.readlink(&node.locator).await?;
-            }
-            if self.may_have_acl(node)
-                && let Some(acl) = backend.acls(&node.locator).await?.access.filter(|acl| !acl.is_minimal())
-            {
-                node.attr.mode = Some(narrowed(node.attr.mode.unwrap_or(acl.mode()), &acl));
-            }
-            Ok::<_, Error>(())
-        };
-        match fetch.await {
-            // A directory stays, because its entries may have been listed.
-            Err(e) if e.is(Kind::NotFound) || e.is(Kind::Stale) => {
-                draft.is_gone = node.attr.kind != FileKind::Directory
-            }
-            done => done.map_err(|e| e.with("path", super::page::path_of(&draft.key).escape_ascii()))?,
+        if node.attr.partial {
+            *node = node.clone().with_attributes(backend.getattr(&node.locator).await?);
         }
-        draft.record = encode_record(self.source, &draft.key, node, target).into();
+        let mut content = Content { checksum: recorder.checksum(path, node).await?, ..Content::default() };
+        if node.attr.kind == FileKind::Symlink {
+            content.target = backend.readlink(&node.locator).await?;
+        }
+        if self.may_have_acl(node)
+            && let Some(acl) = backend.acls(&node.locator).await?.access.filter(|acl| !acl.is_minimal())
+        {
+            node.attr.mode = Some(narrowed(node.attr.mode.unwrap_or(acl.mode()), &acl));
+        }
+        Ok(content)
+    }
+
+    /// Describes the file that has taken the place of a listed one, which can be hours ago.
+    async fn describe_again(&self, path: &[u8], node: &mut Node, recorder: &Recorder<'_>) -> Result<Content> {
+        let backend = &self.origin.backend;
+        let mut found = backend.root().await?;
+        for name in path.split(|byte| *byte == b'/').skip(1) {
+            found = backend.lookup(&found.locator, name).await?;
+        }
+        if found.attr.kind == FileKind::Directory {
+            return Err(Error::new(Kind::NotFound, "a directory has taken the file's place"));
+        }
+        *node = found;
+        self.describe(path, node, recorder).await
+    }
+
+    async fn complete(&self, draft: &mut Draft, recorder: &Recorder<'_>) -> Result<()> {
+        let is_gone = |e: &Error| matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotADirectory);
+        let node = &mut draft.node;
+        let path = path_of(&draft.key);
+        locate(self.source, &draft.key, node);
+        // A directory stays, because its entries may have been listed.
+        let may_go = node.attr.kind != FileKind::Directory;
+        let mut described = self.describe(&path, node, recorder).await;
+        if may_go && described.as_ref().is_err_and(is_gone) {
+            described = self.describe_again(&path, node, recorder).await;
+        }
+        let content = match described {
+            Err(e) if is_gone(&e) => {
+                draft.is_gone = may_go;
+                Content::default()
+            }
+            described => described.map_err(|e| e.with("path", path.escape_ascii()))?,
+        };
+        draft.record = encode_record(self.source, &draft.key, node, content).into();
         Ok(())
     }
 }

@@ -33,7 +33,7 @@ pub struct Manifest {
     pub directories: u64,
     /// The sum of the files' sizes.
     pub bytes: u64,
-    /// The names at the source that cannot be shown as files.
+    /// The names at the source that were left out. Only EFC 1.0 has made such snapshots.
     pub hidden: u64,
     /// The bytes that this snapshot has added to the stored index.
     pub added_bytes: u64,

@@ -6,10 +6,12 @@
 //!
 //! A [`SnapshotBuilder`] lists the source (`scan`), sorts the result on disk (`sort`) and cuts it
 //! into pages (`writer`). A [`SnapshotBackend`] then shows the index like any other origin.
+//! It records `checksums` too, by which `stand_in` knows a file again whose version has changed.
 //! `docs/reference/formats.md` describes the bytes.
 
 mod backend;
 mod build;
+mod checksums;
 mod diff;
 mod index;
 mod manifest;
@@ -17,6 +19,7 @@ mod page;
 mod scan;
 mod sort;
 mod split;
+mod stand_in;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -24,6 +27,7 @@ mod writer;
 
 pub use backend::SnapshotBackend;
 pub use build::{BuildProgress, SnapshotBuilder};
+pub use checksums::Checksums;
 pub use diff::{Difference, diff};
 pub use index::Index;
 pub use manifest::Manifest;

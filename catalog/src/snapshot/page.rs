@@ -7,13 +7,14 @@
 use super::damaged;
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
+use efc_backend::checksum::{Algorithm, Checksum};
 use efc_backend::names::NAME_BYTES_MAX;
 use efc_common::Result;
 use efc_common::node::{FileKind, Node};
 use efc_common::source::SourceSpec;
 use efc_proto::convert::{node_from_wire, node_to_wire, valid_name};
 use efc_proto::data;
-use efc_proto::index::{Branch, PageContent, Place, Record, StoredPage};
+use efc_proto::index::{self, Branch, PageContent, Place, Record, StoredPage};
 use prost::Message as _;
 
 /// The unit of [`Totals::blocks`].
@@ -93,24 +94,41 @@ fn usual_locator(source: &SourceSpec, key: &[u8], kind: FileKind) -> Vec<u8> {
     [top, &path[usize::from(has_slash).min(path.len())..], if is_prefix { b"/" } else { b"" }].concat()
 }
 
+/// What a record says about the content of its node.
+#[derive(Debug, Default)]
+pub(super) struct Content {
+    /// The target of a symbolic link.
+    pub(super) target: Bytes,
+    pub(super) checksum: Option<Checksum>,
+}
+
 /// Encodes an entry of `source`, without what can change while the file stays the same.
-pub(super) fn encode_record(source: &SourceSpec, key: &[u8], node: &Node, target: Bytes) -> Vec<u8> {
+pub(super) fn encode_record(source: &SourceSpec, key: &[u8], node: &Node, content: Content) -> Vec<u8> {
     let usual = usual_locator(source, key, node.attr.kind);
     let mut node = data::Node { atime_secs: None, atime_nanos: 0, used: None, ..node_to_wire(node) };
     if node.locator == usual {
         node.locator.clear();
     }
-    Record { node: Some(node), target }.encode_to_vec()
+    let checksum = content.checksum.map(|Checksum { algorithm, sum, part_bytes }| index::Checksum {
+        algorithm: algorithm as u32,
+        sum,
+        part_bytes,
+    });
+    Record { node: Some(node), target: content.target, checksum }.encode_to_vec()
 }
 
-/// Returns the node, whose locator may be left out, and the target of a symbolic link.
-pub(super) fn decode_record(value: Bytes) -> Result<(Node, Bytes)> {
+/// Returns the node, whose locator may be left out, and its content.
+pub(super) fn decode_record(value: Bytes) -> Result<(Node, Content)> {
     let record = Record::decode(value).map_err(|e| damaged("an entry is malformed").caused_by(e))?;
     let node = node_from_wire(record.node.unwrap_or_default()).map_err(|e| damaged(e.message()))?;
     if record.target.len() > BLOCK_BYTES as usize || node.attr.size > i64::MAX as u64 {
         return Err(damaged("an entry is too large"));
     }
-    Ok((node, record.target))
+    // A later release may know more algorithms. The file can be read without its checksum.
+    let checksum = record.checksum.and_then(|index::Checksum { algorithm, sum, part_bytes }| {
+        Some(Checksum { algorithm: *Algorithm::ALL.get(algorithm as usize)?, sum, part_bytes })
+    });
+    Ok((node, Content { target: record.target, checksum }))
 }
 
 /// Gives a decoded node of `source` its locator.
@@ -130,6 +148,7 @@ pub struct IndexEntry {
     pub node: Node,
     /// The target of a symbolic link.
     pub target: Bytes,
+    pub(super) checksum: Option<Checksum>,
 }
 
 impl IndexEntry {
@@ -218,14 +237,14 @@ impl Page {
     pub(super) fn entry(&self, source: &SourceSpec, at: usize, start: Totals) -> Result<IndexEntry> {
         // The node can outlive the cached page, and a slice would keep all of the page in memory.
         let key = self.keys[at].clone();
-        let (mut node, target) = decode_record(self.values[at].to_vec().into())?;
+        let (mut node, Content { target, checksum }) = decode_record(self.values[at].to_vec().into())?;
         locate(source, &key, &mut node);
         if node.attr.kind == FileKind::File && !source.has_locator(&node.locator) {
             return Err(damaged("it names a file outside the source").with("path", path_of(&key).escape_ascii()));
         }
         node.attr.partial = false;
         node.attr.has_xattrs = false;
-        Ok(IndexEntry { before: start.plus(self.before[at]), key, node, target })
+        Ok(IndexEntry { before: start.plus(self.before[at]), key, node, target, checksum })
     }
 }
 

@@ -7,7 +7,7 @@
 //! process repeats its request. The masters play no part.
 
 use super::build::BuildProgress;
-use super::page::{KEY_BYTES_MAX, encode_record, key_in, key_of};
+use super::page::{Content, KEY_BYTES_MAX, encode_record, key_in, key_of};
 use super::sort::{Sorter, put_pair};
 use super::split::Alphabet;
 use bytes::Bytes;
@@ -44,6 +44,12 @@ const UNORDERED: &str = "unordered";
 /// Returns whether `path` is one of EFC's own files, or below one.
 fn is_reserved(path: &[u8]) -> bool {
     path.split(|byte| *byte == b'/').any(is_own_name)
+}
+
+/// Returns the error for a name that a snapshot would lack. Its readers could not know of it.
+pub(super) fn cannot_show(name: &[u8], why: &str) -> Error {
+    let text = format!("a snapshot cannot hold `{}`: {why}; rename or remove it at the source", name.escape_ascii());
+    Error::new(Kind::Invalid, text)
 }
 
 /// The number of requests that the store can answer at a time.
@@ -88,7 +94,8 @@ struct Found {
     pairs: Vec<u8>,
     files: u64,
     bytes: u64,
-    hidden: u64,
+    /// The error for the first name that the index cannot hold.
+    hidden: Option<Error>,
     next: Vec<Task>,
     /// The first key of a page of keys.
     first: Bytes,
@@ -120,8 +127,8 @@ impl Scanner {
         Arc::new(Scanner { source, origin, workers, has_warned: AtomicBool::new(false), heads })
     }
 
-    /// Returns all records, and the number of names that cannot be shown.
-    pub(super) async fn scan(self: &Arc<Self>, progress: &BuildProgress) -> Result<(Sorter, u64)> {
+    /// Returns all records.
+    pub(super) async fn scan(self: &Arc<Self>, progress: &BuildProgress) -> Result<Sorter> {
         let top = self.origin.backend.root().await?;
         if self.source.kind.is_like_s3() {
             match self
@@ -141,7 +148,7 @@ impl Scanner {
         self.run(&top, Task::Dir { path: Vec::new(), locator: top.locator.clone(), from: None }, progress).await
     }
 
-    async fn run(self: &Arc<Self>, top: &Node, first: Task, progress: &BuildProgress) -> Result<(Sorter, u64)> {
+    async fn run(self: &Arc<Self>, top: &Node, first: Task, progress: &BuildProgress) -> Result<Sorter> {
         let mut sorter = Sorter::new(RUN_BYTES)?;
         let mut sum = Found::default();
         self.add(&mut sum, b"", top);
@@ -160,11 +167,13 @@ impl Scanner {
             let Some(done) = running.join_next().await else { break };
             let (found, took) = done.map_err(|e| Error::new(Kind::Io, "a listing task failed").caused_by(e))?;
             let mut found = found?;
+            if let Some(e) = found.hidden {
+                return Err(e);
+            }
             window.record(took);
             sorter.extend(&found.pairs)?;
             sum.alphabet.merge(found.alphabet);
             sum.files += found.files;
-            sum.hidden += found.hidden;
             sum.bytes = sum.bytes.saturating_add(found.bytes);
             progress.found_files.store(sum.files, Relaxed);
             progress.found_bytes.store(sum.bytes, Relaxed);
@@ -180,7 +189,7 @@ impl Scanner {
             todo.extend(found.next);
         }
         sorter.finish()?;
-        Ok((sorter, sum.hidden))
+        Ok(sorter)
     }
 
     async fn perform(self: Arc<Self>, task: Task) -> Result<Found> {
@@ -208,7 +217,8 @@ impl Scanner {
         if let Some(workers) = &self.workers {
             match workers.scan(dir, from.clone(), is_flat).await {
                 Ok(listing) => {
-                    let hidden = listing.hidden.into_iter().map(|(name, _)| (name, "")).collect();
+                    let hidden =
+                        listing.hidden.into_iter().map(|(name, _)| (name, "it cannot be shown as a file")).collect();
                     return Ok(ListPage { entries: listing.entries.iter().collect(), next: listing.next, hidden });
                 }
                 Err(e) => refusal = Some(e),
@@ -232,17 +242,18 @@ impl Scanner {
         let is_file = node.attr.kind == FileKind::File;
         let is_short = key.len() + 16 <= KEY_BYTES_MAX && super::page::split_key(&key).1.len() <= names::NAME_BYTES_MAX;
         if !is_short || is_file && !self.source.has_locator(&node.locator) {
-            found.hidden += 1;
+            found.hidden.get_or_insert_with(|| cannot_show(path, "its path is too long, or outside the source"));
             return false;
         }
-        put_pair(&mut found.pairs, &key, &encode_record(&self.source, &key, node, Bytes::new()));
+        put_pair(&mut found.pairs, &key, &encode_record(&self.source, &key, node, Content::default()));
         found.files += u64::from(node.attr.kind != FileKind::Directory);
         found.bytes = found.bytes.saturating_add(if is_file { node.attr.size } else { 0 });
         true
     }
 
     fn read_dir(&self, page: ListPage, path: Vec<u8>, locator: Bytes) -> Found {
-        let mut found = Found { hidden: page.hidden.len() as u64, ..Found::default() };
+        let hidden = page.hidden.first().map(|(name, why)| cannot_show(name, why));
+        let mut found = Found { hidden, ..Found::default() };
         for entry in page.entries {
             let path = [&path[..], b"/", &entry.name].concat();
             if !is_reserved(&path)
@@ -259,7 +270,7 @@ impl Scanner {
 
     async fn read_keys(&self, page: ListPage, after: Bytes, until: Option<Bytes>) -> Result<Found> {
         let is_inside = |key: &Bytes| until.as_ref().is_none_or(|until| key <= until);
-        let hidden = page.hidden.iter().filter(|(key, _)| is_inside(key)).count() as u64;
+        let hidden = page.hidden.iter().find(|(key, _)| is_inside(key)).map(|(key, why)| cannot_show(key, why));
         let mut found = Found { hidden, ..Found::default() };
         let mut last = after;
         // The latest directory, as its prefix and its path.

@@ -1,7 +1,7 @@
 //! Tests the index against a plain map, and its reader against hostile pages.
 
 use super::manifest::{Manifest, Pack, TopPlace};
-use super::page::{Totals, encode_record, inspect_page, key_in};
+use super::page::{Content, Totals, encode_record, inspect_page, key_in};
 use super::sort::{Sorter, put_pair};
 use super::store::pack_name;
 use super::writer::TreeWriter;
@@ -29,7 +29,7 @@ type RawEntry = (Vec<u8>, Vec<u8>, Totals);
 fn raw(key: Vec<u8>, attr: Attr) -> RawEntry {
     let totals = Totals::of_entry(&key, attr.kind, attr.size);
     let node = Node { locator: Bytes::new(), version: attr.size.to_string().into(), attr };
-    let record = encode_record(&source("file:///data"), &key, &node, Bytes::new());
+    let record = encode_record(&source("file:///data"), &key, &node, Content::default());
     (key, record, totals)
 }
 
@@ -183,7 +183,7 @@ fn an_index_cannot_name_a_file_outside_its_source() {
     let key = key_in(b"", b"name");
     for locator in ["/etc/shadow", "/data/../etc/shadow"] {
         let node = Node { locator: locator.into(), version: Bytes::new(), attr: Attr::object(1, Time::default()) };
-        let record = encode_record(&source("file:///data"), &key, &node, Bytes::new());
+        let record = encode_record(&source("file:///data"), &key, &node, Content::default());
         let entries = [flat(&BTreeMap::new()), vec![(key.clone(), record, Totals::of_entry(&key, FileKind::File, 1))]];
         assert!(run(read_all(entries.concat())).is_err_and(|e| e.to_string().contains("outside the source")));
     }

@@ -7,9 +7,9 @@ use crate::data_path::{DataPath, Root, StoreArgs, get, only_source};
 use crate::output::{ago, fields};
 use crate::progress::Progress;
 use crate::table::{TextTable, printable};
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use efc_backend::connect::{Connected, connect_counted};
-use efc_catalog::snapshot::{BuildProgress, Difference, Index, IndexStore, Manifest, SnapshotBuilder, diff};
+use efc_catalog::snapshot::{BuildProgress, Checksums, Difference, Index, IndexStore, Manifest, SnapshotBuilder, diff};
 use efc_client::cluster::ClusterView;
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions};
@@ -46,6 +46,9 @@ pub(crate) enum SnapshotCommand {
         /// Share no page with the previous snapshot, for example because its index is damaged.
         #[arg(long)]
         full: bool,
+        /// Which files to read for a checksum. With one, a file stays readable after a chmod or touch.
+        #[arg(long, value_enum, default_value_t)]
+        checksums: ChecksumsArg,
     },
     /// List the snapshots of a dataset or a source.
     #[command(after_help = "Example: efc snapshot list imagenet --json")]
@@ -82,6 +85,17 @@ pub(crate) enum SnapshotCommand {
         /// The name of the snapshot.
         name: String,
     },
+}
+
+#[derive(Debug, Clone, Copy, Default, ValueEnum)]
+pub(crate) enum ChecksumsArg {
+    /// Those for which the store has none, which on a NAS are all.
+    #[default]
+    Needed,
+    /// All, for a bucket whose ETags only look like MD5 sums, as with SSE-KMS.
+    All,
+    /// None, so that the command only lists.
+    None,
 }
 
 #[derive(Debug, Args)]
@@ -189,7 +203,7 @@ impl Snapshots {
         Ok(all.map(|manifest| (manifest, store.clone())).collect())
     }
 
-    async fn create(&self, name: &str, shares_pages: bool, reads_acls: bool) -> Result<Found> {
+    async fn create(&self, name: &str, shares_pages: bool, reads_acls: bool, checksums: Checksums) -> Result<Found> {
         if let Some(master) = self.registry()
             && master.list_snapshots(&self.dataset).await?.iter().any(|other| other.name == name)
         {
@@ -201,8 +215,16 @@ impl Snapshots {
         let source = &self.source;
         let origin = &self.origin;
         let workers = self.workers.as_ref();
-        let builder =
-            SnapshotBuilder { source, origin, workers, store: &store, shares_pages, reads_acls, progress: &counts };
+        let builder = SnapshotBuilder {
+            source,
+            origin,
+            workers,
+            store: &store,
+            shares_pages,
+            reads_acls,
+            checksums,
+            progress: &counts,
+        };
         let mut built = None;
         let work = async {
             tokio::select! {
@@ -382,9 +404,14 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
     let _stop = tasks.token().drop_guard();
     let snapshots = Snapshots::open(context, of, &tasks).await?;
     match &command {
-        Create { name, full, .. } => {
+        Create { name, full, checksums, .. } => {
+            let checksums = match checksums {
+                ChecksumsArg::Needed => Checksums::Needed,
+                ChecksumsArg::All => Checksums::All,
+                ChecksumsArg::None => Checksums::None,
+            };
             let reads_acls = of.store.parse()?.acls;
-            context.print(&row(Box::pin(snapshots.create(name, !full, reads_acls)).await?), describe)
+            context.print(&row(Box::pin(snapshots.create(name, !full, reads_acls, checksums)).await?), describe)
         }
         List { .. } => {
             let mut rows = Vec::from_iter(snapshots.list().await?.into_iter().map(row));

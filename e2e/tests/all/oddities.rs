@@ -3,12 +3,14 @@
 //! Each object must be readable under the name that `efc_backend::names` maps its key to, whether
 //! or not its directory was listed first.
 
+use crate::snapshots::assert_fails;
 use anyhow::{Context, Result, ensure};
-use efc_e2e::{Mount, within};
+use efc_e2e::{Mount, Source, within};
 use efc_testkit::{OssOptions, OssServer};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -141,4 +143,45 @@ fn unusual_keys_are_readable_over_native_oss() -> Result<()> {
     let endpoint = format!("endpoint={},path_style=true,region=cn-hangzhou,cache_memory=64MiB", server.endpoint());
     let keys = [("OSS_ACCESS_KEY_ID", "efckey"), ("OSS_ACCESS_KEY_SECRET", "efcsecret")];
     check(|| Mount::start("oss://data", &[&endpoint], &keys), &server)
+}
+
+#[test]
+fn a_name_that_cannot_be_shown_fails_the_listing_after_all_others() -> Result<()> {
+    let source = Source::new("s3");
+    let server = source.s3.as_ref().context("s3")?;
+    // Escaping makes this name longer than the kernel allows.
+    for key in ["d/a".into(), format!("d/{}", "%efc-".repeat(200)), "d/z".into()] {
+        server.put("b", key, "data");
+    }
+    for option in ["ro", "rw"] {
+        let mount = source.mount(&[option]);
+        let dir = mount.path.join("d");
+        within(TIMEOUT, move || -> Result<()> {
+            let listed = std::fs::read_dir(&dir)?.map(|entry| entry.map(drop).map_err(|e| e.raw_os_error()));
+            assert_eq!(Vec::from_iter(listed), [Ok(()), Ok(()), Err(Some(nix::libc::EIO))]);
+            assert_eq!(std::fs::read(dir.join("z"))?, b"data");
+            Ok(())
+        })?;
+        mount.finish(&["cannot be shown"])?;
+    }
+    let endpoint = format!("endpoint={}", server.endpoint());
+    assert_fails(
+        Mount::start("s3://b", &[&endpoint, "snapshot=auto"], &server.target().env()),
+        "a snapshot cannot hold",
+    );
+    Ok(())
+}
+
+#[test]
+fn a_directory_of_a_bucket_does_not_deny_its_subdirectories() -> Result<()> {
+    let source = Source::new("s3");
+    source.s3.as_ref().context("s3")?.put("b", "d/sub/file", "data");
+    for option in ["ro", "rw", "snapshot=auto"] {
+        let mount = source.mount(&[option]);
+        for dir in ["", "d"] {
+            assert_eq!(std::fs::metadata(mount.path.join(dir))?.nlink(), 1, "{option}");
+        }
+        mount.unmount()?;
+    }
+    Ok(())
 }

@@ -170,7 +170,8 @@ impl SourceTable {
         NodeAttr {
             ino: dir,
             mode: libc::S_IFDIR | 0o755,
-            nlink: 2,
+            // This tells `find` that the subdirectories are not counted.
+            nlink: 1,
             atime: changed,
             mtime: changed,
             ctime: changed,

@@ -30,6 +30,20 @@ pub struct Record {
     /// Of a symbolic link.
     #[prost(bytes = "bytes", tag = "2")]
     pub target: ::prost::bytes::Bytes,
+    /// Of a file's content. It can prove that another version will do.
+    #[prost(message, optional, tag = "3")]
+    pub checksum: ::core::option::Option<Checksum>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Checksum {
+    /// 0 = SHA-256, 1 = MD5, 2 = MD5 of the MD5s of the parts, 3 = CRC-64/XZ, 4 = CRC-64/NVME.
+    #[prost(uint32, tag = "1")]
+    pub algorithm: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub sum: ::prost::bytes::Bytes,
+    /// The last size repeats up to the end of the file.
+    #[prost(uint64, repeated, tag = "3")]
+    pub part_bytes: ::prost::alloc::vec::Vec<u64>,
 }
 /// A page of the next lower height, and the totals of all entries below it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -22,6 +22,8 @@ pub struct Listing {
     pub version: u64,
     /// Whether the workers were told not to fetch the attributes that a bucket's listing lacks.
     pub is_brief: bool,
+    /// Whether the origin has further names, which cannot be shown.
+    pub lacks_names: bool,
     stamp: Stamp,
 }
 
@@ -57,7 +59,12 @@ impl Listing {
         all.sort();
         let subdirs = (0..all.len() as u32).filter(|i| all.peek(*i as usize).0 == FileKind::Directory).collect();
         let entries = Sorted { all, subdirs, by_position: OnceLock::new(), digest: OnceLock::new() };
-        Listing { entries: Arc::new(entries), version, is_brief: false, stamp }
+        Listing { entries: Arc::new(entries), version, is_brief: false, lacks_names: false, stamp }
+    }
+
+    /// Records whether the origin has further names, which cannot be shown.
+    pub fn lacking_names(self, lacks_names: bool) -> Self {
+        Listing { lacks_names, ..self }
     }
 
     /// Returns this listing without the names that are `gone`, and with the `new` entries in place
@@ -66,7 +73,7 @@ impl Listing {
         let mut all = self.entries.all.clone();
         all.remove(gone);
         all.extend(new);
-        Listing::new(all, self.version, self.stamp)
+        Listing::new(all, self.version, self.stamp).lacking_names(self.lacks_names)
     }
 
     /// Returns the same entries with a new validity period, after the origin has confirmed them.

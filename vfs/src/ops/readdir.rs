@@ -11,10 +11,11 @@ use crate::pending::is_upload;
 use crate::validity::Freshness;
 use crate::{DirPage, EntryOut, NodeAttr, OpenOut, attr};
 use bytes::Bytes;
+use efc_backend::ListPage;
 use efc_catalog::WHOLE_MAX;
-use efc_common::Result;
 use efc_common::node::FileKind;
 use efc_common::own_names::is_own_name;
+use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -62,6 +63,19 @@ impl OpenDir {
 }
 
 impl FsCore {
+    /// Fails a read at `offset` that would report the end of a directory although names are
+    /// missing. A job must not take the others for all of its data.
+    pub(crate) fn check_end(&self, open: &OpenDir, offset: u64) -> Result<()> {
+        if !open.listing.lacks_names || offset < DOTS || open.next.is_some() {
+            return Ok(());
+        }
+        let mut rest = open.listing.after(open.position(offset) - open.start, self.namespace.follows());
+        if rest.any(|(_, index)| !is_own_name(&open.listing.get(index).name)) {
+            return Ok(());
+        }
+        Err(Error::new(Kind::Io, "the directory has names that cannot be shown; rename them at the origin"))
+    }
+
     pub(crate) fn open_dir(&self, open: OpenDir) -> OpenOut {
         let fh = self.files.next_handle.fetch_add(1, Ordering::Relaxed);
         self.open_dirs.lock().insert(fh, open);
@@ -86,12 +100,15 @@ impl FsCore {
         }
         let earlier =
             earlier.filter(|open| offset > DOTS && (STREAM_START..=open.position(offset)).contains(&open.start));
+        let mut lacks_names = earlier.as_ref().is_some_and(|open| open.listing.lacks_names);
         let (mut start, mut from) = earlier.map_or((STREAM_START, None), |open| (open.end(), open.next));
         loop {
             let stamp = freshness.stamp();
-            let (entries, next) = self.source.list_page(&dir.locator(), from).await?;
+            let ListPage { entries, next, hidden } = self.source.whole_page(&dir.locator(), from).await?;
+            lacks_names |= !hidden.is_empty();
             let entries = entries.into_iter().filter(|e| !is_own_name(&e.name)).collect();
-            let open = OpenDir { listing: Arc::new(Listing::new(entries, 0, stamp)), start, next };
+            let open =
+                OpenDir { listing: Arc::new(Listing::new(entries, 0, stamp).lacking_names(lacks_names)), start, next };
             if open.next.is_none()
                 && open.end() - STREAM_START < WHOLE_MAX.into()
                 && let Some(shrunk) = &dir.dir

@@ -288,6 +288,10 @@ impl Vfs {
                         && s.leasing.try_guard_names_since(&dir, stamp).is_some()
             };
             if let Some(open) = open.as_ref().filter(|open| open.covers(offset)).filter(current) {
+                if let Err(e) = s.check_end(open, offset) {
+                    log("readdir", &dir, &e);
+                    return Answer::failed(e);
+                }
                 let guards = s.fill_page(&dir, open, offset, &mut page);
                 return Answer::now(page, guards);
             }
@@ -297,6 +301,7 @@ impl Vfs {
                 let names = s.meta.guard_listing(&dir).await.inspect_err(failed)?;
                 let open = s.read_dir(&dir, offset, open, names.freshness).await.inspect_err(failed)?;
                 s.open_dirs.lock().insert(fh, open.clone());
+                s.check_end(&open, offset).inspect_err(failed)?;
                 let guards = s.fill_page(&dir, &open, offset, &mut page);
                 guards.keep_with(names);
                 Ok(Held::new(page, guards))

@@ -11,7 +11,7 @@ use crate::pending::ChangeLog;
 use crate::users::Users;
 use crate::validity::Freshness;
 use bytes::Bytes;
-use efc_backend::{DynBackend, FsStats, HttpHeaders};
+use efc_backend::{ContentOf, DynBackend, FsStats, HttpHeaders, ListPage};
 use efc_catalog::Catalog;
 use efc_client::peers::{FileRef, ListAhead, Peers};
 use efc_common::acl::Acls;
@@ -125,6 +125,17 @@ impl DataSource {
         self.backend.capabilities().is_index
     }
 
+    /// Returns whether the origin counts a directory's subdirectories among its links.
+    pub(crate) fn counts_subdirectories(&self) -> bool {
+        // A writable bucket has attributes too.
+        self.backend.capabilities().posix_attr && !self.shared_listing()
+    }
+
+    /// See [`efc_backend::Backend::stand_in`].
+    pub(crate) async fn stand_in(&self, path: &[u8], file: &Node, content: &ContentOf<'_>) -> Result<Bytes> {
+        self.backend.stand_in(path, file, content).await
+    }
+
     /// Returns whether the origin supports POSIX ACLs.
     pub fn has_acls(&self) -> bool {
         self.backend.capabilities().acl
@@ -232,7 +243,7 @@ impl DataSource {
             report_hidden(&reply.hidden);
             let mut listing = match known {
                 Some(known) if reply.unchanged => known.renewed(stamp),
-                _ => Listing::new(reply.entries, reply.version, stamp),
+                _ => Listing::new(reply.entries, reply.version, stamp).lacking_names(!reply.hidden.is_empty()),
             };
             listing.is_brief = is_brief;
             return Ok(listing);
@@ -240,7 +251,7 @@ impl DataSource {
         let stamp = freshness.stamp();
         let all = self.catalog.list_at_origin(dir, max).await?;
         report_hidden(&all.hidden);
-        Ok(Listing::new(all.entries, 0, stamp))
+        Ok(Listing::new(all.entries, 0, stamp).lacking_names(!all.hidden.is_empty()))
     }
 
     /// Returns the entries of the page of `dir` at the origin's cursor `from`, and the next cursor.
@@ -248,9 +259,14 @@ impl DataSource {
     /// # Errors
     /// Returns the origin's error.
     pub async fn list_page(&self, dir: &Bytes, from: Option<Bytes>) -> Result<(Vec<Entry>, Option<Bytes>)> {
+        self.whole_page(dir, from).await.map(|page| (page.entries, page.next))
+    }
+
+    /// Like [`Self::list_page`], but also returns the names that cannot be shown.
+    pub(crate) async fn whole_page(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
         let page = self.backend.list(dir, from).await?;
         report_hidden(&page.hidden);
-        Ok((page.entries, page.next))
+        Ok(page)
     }
 
     /// Lists `dir` or the directories below it as a prefetch, and returns each with its locator.
@@ -268,7 +284,8 @@ impl DataSource {
         let reply = self.catalog.list_ahead(dir, max_age, what).await;
         let Ok(reply) = reply.inspect_err(|e| debug!(error = %e, "cannot list ahead")) else { return Vec::new() };
         let stamp = stamp.backdated(reply.age.min(max_age));
-        let listing = |entries, version| Arc::new(Listing::new(entries, version, stamp));
+        let lacks_names = !reply.hidden.is_empty();
+        let listing = |entries, version| Arc::new(Listing::new(entries, version, stamp).lacking_names(lacks_names));
         if what == ListAhead::Subtree {
             let inside = reply.below.into_iter().filter(|(below, _)| below.starts_with(dir));
             return inside.map(|(below, entries)| (below, listing(entries, 0))).collect();

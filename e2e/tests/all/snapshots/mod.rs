@@ -1,6 +1,7 @@
 //! Tests snapshots, and live mounts of huge directories (decision 0043). `./run bench snapshots`
 //! repeats the counts with millions of files.
 
+mod checksums;
 mod scale;
 pub(crate) mod view;
 
@@ -134,34 +135,6 @@ fn check_life_cycle(kind: &str) -> Result<()> {
 #[test]
 fn a_bucket_keeps_its_versions_apart() -> Result<()> {
     check_life_cycle("s3")
-}
-
-#[test]
-fn a_file_stays_readable_while_only_its_attributes_change() -> Result<()> {
-    for kind in ["nfs", "file"] {
-        let source = Source::new(kind);
-        let env = with_dataset(&source)?;
-        let env = borrowed(&env);
-        let writer = source.mount(&["rw"]);
-        let top = writer.path.clone();
-        within(TIMEOUT, move || {
-            ["chmod", "ln", "rewrite"].iter().try_for_each(|name| fs::write(top.join(name), "old"))
-        })?;
-        snapshot(&["create", "d", "v1"], &env)?;
-        let top = writer.path.clone();
-        within(TIMEOUT, move || {
-            fs::set_permissions(top.join("chmod"), fs::Permissions::from_mode(0o664))?;
-            fs::hard_link(top.join("ln"), top.join("elsewhere"))?;
-            fs::write(top.join("rewrite"), "new")
-        })?;
-        source.cluster.efc(&["cache", "evict", "--all"])?;
-        let old = Mount::start("dataset://d@v1", &[], &env)?;
-        assert_eq!([read(old.path.join("chmod"))?, read(old.path.join("ln"))?], ["old"; 2]);
-        assert_eq!(fs::metadata(old.path.join("chmod"))?.permissions().mode() & 0o777, 0o644);
-        assert_eq!(read(old.path.join("rewrite")).map_err(|e| e.raw_os_error()), Err(Some(nix::libc::ESTALE)));
-        [old, writer].into_iter().try_for_each(Mount::unmount)?;
-    }
-    Ok(())
 }
 
 #[test]

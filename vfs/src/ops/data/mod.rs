@@ -13,5 +13,6 @@ mod proof;
 mod reader_locks;
 pub(super) mod reads;
 pub(super) mod set_id;
+mod snapshots;
 pub(super) mod uploads;
 pub(super) mod versions;

@@ -79,7 +79,7 @@ impl Versions {
                 continue;
             }
             if self.source.is_index() {
-                self.renew_version(inode, &old).await?;
+                super::snapshots::renew(&self.source, &self.reads.reader, inode).await?;
                 continue;
             }
             let how =
@@ -93,21 +93,6 @@ impl Versions {
             }
         }
         gone()
-    }
-
-    /// Gives a file of a snapshot the origin's version, if only its ctime has changed. A `chmod` or
-    /// a new link does that on a NAS. The file keeps the attributes that the snapshot has recorded.
-    ///
-    /// # Errors
-    /// Returns [`Kind::Stale`] if the file has been written or removed, or the origin's error.
-    async fn renew_version(&self, inode: &Inode, old: &InodeSnapshot) -> Result<()> {
-        match unless_gone(self.source.getattr(&old.locator).await)? {
-            Some(new) if inode.compare(&new).has_same_content() && new.version != old.version => {
-                inode.set_version(new.version);
-                Ok(())
-            }
-            _ => Err(Error::new(Kind::Stale, "the file has changed since the snapshot was taken")),
-        }
     }
 
     /// Tries once to advance an inode whose version `old` is gone. If the file has grown, this may

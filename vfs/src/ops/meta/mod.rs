@@ -86,7 +86,7 @@ impl Metadata {
             mtime,
             ctime,
             mode: attr::type_bits(attr.kind) | own.permissions(attr),
-            nlink: if is_replaced { 0 } else { attr.nlink.saturating_sub(hidden) },
+            nlink: if is_replaced { 0 } else { attr::links(attr, &self.source).saturating_sub(hidden) },
             uid: own.uid(attr),
             gid: own.gid(attr),
             rdev: attr.rdev,
