@@ -59,7 +59,8 @@ pub enum Request {
     Refresh {
         /// The path, relative to the mount's root. An empty path selects the whole mount.
         path: String,
-        /// Whether a mount of the latest snapshot moves to a newer one.
+        /// Whether a mount of the latest snapshot moves to a newer one. If not, the reply names any
+        /// newer snapshot or commit.
         #[serde(default)]
         advances: bool,
     },

@@ -213,6 +213,16 @@ impl ControlHandler {
         Ok(forgotten)
     }
 
+    /// Names the snapshots and commits that a new mount would show in place of this one's.
+    async fn newer_version(&self) -> Result<Option<String>> {
+        let sources = self.sources.all();
+        let all = futures::future::try_join_all(sources.iter().map(|(_, source)| source.newer_version()));
+        let late = |_| Error::new(Kind::Timeout, "the masters or the origin do not answer");
+        let all = tokio::time::timeout(crate::shared::VERSION_TIMEOUT, all).await.map_err(late)??;
+        let newer = Vec::from_iter(all.into_iter().flatten());
+        Ok((!newer.is_empty()).then(|| newer.join(" ")))
+    }
+
     /// Returns `URL@NAME` and the digest, if the mount shows a snapshot.
     fn snapshot(&self) -> (Option<String>, Option<String>) {
         self.sources.all().iter().find_map(|(_, source)| Some(source.snapshot.as_ref()?.describe())).unzip()
@@ -315,7 +325,8 @@ impl ControlHandler {
             Request::Why { path } => json!(self.explain(&path).await),
             Request::Refresh { path, advances } => {
                 let n = self.refresh(&path, advances).await?;
-                json!({ "forgotten": n, "snapshot": self.snapshot().0, "digest": self.snapshot().1 })
+                let newer = if advances { Ok(None) } else { self.newer_version().await.map_err(|e| e.to_string()) };
+                json!({ "forgotten": n, "snapshot": self.snapshot().0, "digest": self.snapshot().1, "newer": newer })
             }
             Request::Dirty { discard, ended } => json!(self.dirty(discard.as_deref(), &ended).await?),
             Request::Status => json!({

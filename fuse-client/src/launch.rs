@@ -16,27 +16,34 @@ use efc_source::program;
 use efc_source::spec::MountSpec;
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+/// A mount that is ready.
+pub struct Mounted {
+    /// Where its process has mounted the source. For a bind mount, that is the shared mount.
+    pub served_at: PathBuf,
+    /// See [`efc_source::review`]. Nobody reads the mount's log yet.
+    pub doubts: Vec<String>,
+}
 
 /// Mounts `spec`, and returns as soon as the mount is ready. With `subpath` or `erofs`, this
 /// bind-mounts a directory of a shared mount, which it starts first if necessary.
 ///
-/// Returns the mount's doubts (see [`efc_source::review`]), because nobody reads its log yet.
-///
 /// # Errors
 /// Fails if the mount cannot be started. Nothing is left mounted in that case.
-pub fn mount(spec: &MountSpec, node: Option<&NodeSupervisor>) -> Result<Vec<String>> {
+pub fn mount(spec: &MountSpec, node: Option<&NodeSupervisor>) -> Result<Mounted> {
     kernel::check(&spec.mountpoint)?;
-    if spec.options.subpath.is_none() && !spec.options.erofs {
+    let served_at = if spec.options.subpath.is_none() && !spec.options.erofs {
         start(spec, node)?;
+        spec.mountpoint.clone()
     } else {
-        SharedMountDir::of(spec).bind(&spec.options, &spec.mountpoint, |mountpoint| {
-            start(&spec.moved_to(mountpoint, &all_but(&spec.option_texts, "subpath"))?, node)
-        })?;
-    }
+        let start = |at: &Path| start(&spec.moved_to(at, &all_but(&spec.option_texts, "subpath"))?, node);
+        SharedMountDir::of(spec).bind(&spec.options, &spec.mountpoint, start)?.mountpoint()
+    };
     // A sidecar has not started yet, and cannot be trusted to answer.
-    Ok(if spec.options.sidecar.is_none() { doubts_of(&spec.mountpoint) } else { Vec::new() })
+    let doubts = if spec.options.sidecar.is_none() { doubts_of(&spec.mountpoint) } else { Vec::new() };
+    Ok(Mounted { served_at, doubts })
 }
 
 /// Returns the doubts of a running mount, or none if it does not answer.

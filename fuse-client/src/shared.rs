@@ -14,6 +14,10 @@
 //! supervisor (the process that keeps a mount alive) unmounts a shared mount shortly after its last
 //! bind mount is removed.
 //!
+//! A mount of the latest snapshot or of a Hub's branch stays on its version. A new user first asks
+//! it whether a newer one exists, because the mount has the credentials to find out. If so, the
+//! user turns to the shared mount whose KEY also includes that version.
+//!
 //! Only root may enter `shared`. A mount there shows the whole source with its user's keys, and is
 //! writable even if the bind mounts are not.
 
@@ -29,6 +33,7 @@ use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MsFlags, mount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat, openat2};
+use serde_json::Value;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -43,6 +48,10 @@ pub(crate) const IMAGE_NAME: &str = "image";
 const LINGER: Duration = Duration::from_secs(1);
 /// How long a shared mount may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How much of that time it may spend looking for a newer version.
+pub(crate) const VERSION_TIMEOUT: Duration = Duration::from_secs(20);
+/// How many shared mounts a new user tries, each of which may be outdated or about to stop.
+const ATTEMPTS_MAX: usize = 16;
 const PAUSE: Duration = Duration::from_millis(10);
 /// How long an unmount keeps the lock, so that the next mount waits for the old process to exit. A
 /// process that takes longer is still serving users in another mount namespace, possibly forever.
@@ -155,48 +164,68 @@ impl SharedMountDir {
         }
     }
 
-    /// Bind-mounts the subdirectory of `options` at `mountpoint`. Calls `start` first if the shared
-    /// mount is not running.
+    /// Bind-mounts the subdirectory of `options` at `mountpoint`, from this shared mount or from the
+    /// one for a newer version. Calls `start` first if that is not running, and returns it.
     ///
     /// # Errors
     /// Returns the error of `start`, [`Kind::NotFound`] if the source has no such directory, or
     /// [`Kind::PermissionDenied`] if the caller may not mount.
     pub fn bind(
-        &self,
+        mut self,
         options: &MountOptions,
         mountpoint: &Path,
-        start: impl FnOnce(&Path) -> Result<()>,
-    ) -> Result<()> {
-        let root = self.mountpoint();
-        let view = self.view();
+        start: impl Fn(&Path) -> Result<()>,
+    ) -> Result<SharedMountDir> {
         let sub = options.subpath.as_deref().unwrap_or_default();
-        let open = |refreshed| match is_served(&root, refreshed)? && (!options.erofs || mounted_at(&view)?.is_some()) {
-            true => open_below(if options.erofs { &view } else { &root }, sub).map(Some),
-            false => Ok(None),
-        };
-        // A shared lock prevents an unmount until the bind mount exists, but allows concurrent
-        // binds.
-        let mut _held = self.lock("lock", FlockArg::LockShared)?;
-        let mut dir = open(Some(sub))?;
-        if dir.is_none() {
-            drop(_held);
-            _held = self.lock("lock", FlockArg::LockExclusive)?;
-            // Another process may have started the mount in the meantime. It then needs no refresh.
-            if !is_served(&root, None)? {
-                for dead in [&view, &root].into_iter().flat_map(|path| Mount::existing(path)) {
-                    dead.unmount(true)?;
+        for _ in 0..ATTEMPTS_MAX {
+            // A shared lock prevents an unmount until the bind mount exists, but allows concurrent
+            // binds.
+            let held = self.lock("lock", FlockArg::LockShared)?;
+            if let Some(reply) = ask(&self.mountpoint(), &refresh(sub))? {
+                if let Some(version) = newer_version(&reply)? {
+                    self = SharedMountDir::for_source(&self.dir.to_string_lossy(), &[version]);
+                    continue;
                 }
-                fs_err::create_dir_all(&root)?;
-                start(&root)?;
+                if !self.lacks_view(options)? {
+                    return self.bind_below(options, sub, mountpoint).map(|()| self);
+                }
             }
-            if options.erofs && mounted_at(&view)?.is_none() {
-                fs_err::create_dir_all(&view)?;
-                mount_erofs(&root.join(IMAGE_NAME), &self.dir.join("device"), &view, options.no_exec)?;
+            drop(held);
+            let _held = self.acquire()?;
+            // Another process may have started the mount meanwhile, with an older version.
+            let is_new = ask(&self.mountpoint(), &Request::Status)?.is_none();
+            if is_new {
+                self.start_afresh(&start)?;
             }
-            dir = open(None)?;
+            if self.lacks_view(options)? {
+                fs_err::create_dir_all(self.view())?;
+                let image = self.mountpoint().join(IMAGE_NAME);
+                mount_erofs(&image, &self.dir.join("device"), &self.view(), options.no_exec)?;
+            }
+            if is_new {
+                return self.bind_below(options, sub, mountpoint).map(|()| self);
+            }
         }
-        let dir =
-            dir.ok_or_else(|| Error::new(Kind::Unavailable, "the shared mount stopped immediately after it started"))?;
+        Err(Error::new(Kind::Unavailable, "the shared mount keeps stopping, or its source keeps changing"))
+    }
+
+    fn lacks_view(&self, options: &MountOptions) -> Result<bool> {
+        Ok(options.erofs && mounted_at(&self.view())?.is_none())
+    }
+
+    fn start_afresh(&self, start: impl Fn(&Path) -> Result<()>) -> Result<()> {
+        let root = self.mountpoint();
+        for dead in [&self.view(), &root].into_iter().flat_map(|path| Mount::existing(path)) {
+            dead.unmount(true)?;
+        }
+        fs_err::create_dir_all(&root)?;
+        start(&root)?;
+        let stopped = || Error::new(Kind::Unavailable, "the shared mount stopped immediately after it started");
+        ask(&root, &Request::Status)?.map(drop).ok_or_else(stopped)
+    }
+
+    fn bind_below(&self, options: &MountOptions, sub: &str, mountpoint: &Path) -> Result<()> {
+        let dir = open_below(&if options.erofs { self.view() } else { self.mountpoint() }, sub)?;
         let from = format!("/proc/self/fd/{}", dir.as_raw_fd());
         mount(Some(from.as_str()), mountpoint, None::<&str>, MsFlags::MS_BIND, None::<&str>).map_err(|e| match e {
             nix::Error::EPERM => Error::new(Kind::PermissionDenied, "subpath= creates a bind mount, which needs root"),
@@ -218,42 +247,50 @@ fn no_directory(sub: &str, e: std::io::Error) -> Error {
     Error::from(e).with("subpath", sub)
 }
 
-/// Returns whether a process serves a shared mount. Waits if it is being replaced.
-///
-/// The directory `sub` is refreshed, so that the new user does not see state that was cached for
-/// others.
+/// Returns the request that keeps a new user of `sub` from seeing state that was cached for others.
+fn refresh(sub: &str) -> Request {
+    let is_plain = sub.split('/').all(|name| !matches!(name, "." | ".."));
+    Request::Refresh { path: if is_plain { sub } else { "" }.into(), advances: false }
+}
+
+/// Returns the newer version that the reply to [`refresh`] names.
+fn newer_version(reply: &Value) -> Result<Option<String>> {
+    if let Some(why) = reply["newer"]["Err"].as_str() {
+        return Err(Error::new(Kind::Unavailable, format!("cannot find the latest version of the source: {why}")));
+    }
+    Ok(reply["newer"]["Ok"].as_str().map(String::from))
+}
+
+/// Returns the reply of a shared mount, or `None` if no process serves it. Waits if that is being
+/// replaced.
 ///
 /// Kubelet requests hundreds of volumes at once when a node starts. This function therefore avoids
 /// the mount table, which is slow to read.
 ///
 /// # Errors
 /// Returns [`Kind::Timeout`] if the mount is alive but does not respond.
-fn is_served(root: &Path, sub: Option<&str>) -> Result<bool> {
-    let question = sub.map_or(Request::Status, |sub| {
-        let is_plain = sub.split('/').all(|name| !matches!(name, "." | ".."));
-        Request::Refresh { path: if is_plain { sub } else { "" }.into(), advances: false }
-    });
+fn ask(root: &Path, question: &Request) -> Result<Option<Value>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let begun = Instant::now();
     let late = || Error::new(Kind::Timeout, "the mount does not answer");
     while mounted_at(root)?.is_some() {
         let left = RESPONSE_TIMEOUT.checked_sub(begun.elapsed()).ok_or_else(late)?;
-        let request = async { tokio::time::timeout(left, control::send_request(root, &question, |_| {})).await };
+        let request = async { tokio::time::timeout(left, control::query(root, question)).await };
         let reply = runtime.block_on(request).map_err(|_| late())?;
         // A process can still reply on its control socket after its FUSE connection has closed.
         // Such a mount can never be served again.
         if !is_alive(root, left)? {
-            return Ok(false);
+            return Ok(None);
         }
         match reply {
-            Ok(()) => return Ok(true),
+            Ok(reply) => return Ok(Some(reply)),
             // The mount process is being replaced, and the new one is not listening yet.
             Err(e) if e.is(Kind::NotFound) || e.is(Kind::Unavailable) => {}
             Err(e) => return Err(e),
         }
         std::thread::sleep(PAUSE);
     }
-    Ok(false)
+    Ok(None)
 }
 
 /// Returns `true` if the mount responds, and `false` if it is gone or its connection has closed.

@@ -189,9 +189,8 @@ impl Publication<'_> {
         }
         let log = LogArgs { log_file: None, ..node.log.clone() };
         let spec = MountSpec::new(&volume.source, target, &volume.options, log, &Fluid)?;
-        let mountpoint = SharedMountDir::of(&spec).mountpoint();
         if self.capability.access_mode.unwrap_or_default().mode() == Mode::SingleNodeSingleWriter
-            && let Ok(shared) = Mount::existing(&mountpoint)
+            && let Ok(shared) = Mount::existing(&SharedMountDir::of(&spec).mountpoint())
             && shared.mountpoints()?.iter().any(|(place, _)| volume_of(place) == volume_of(target))
         {
             return Err(Error::new(Kind::Unsupported, "the volume is ReadWriteOncePod and another pod is using it"));
@@ -203,7 +202,7 @@ impl Publication<'_> {
             _ => {}
         }
         let supervisor = NodeSupervisor { socket: node.supervisor.clone(), memory_limit: node.memory_limit.clone() };
-        let doubts = launch::mount(&spec, Some(&supervisor))?;
+        let launch::Mounted { served_at: mountpoint, doubts } = launch::mount(&spec, Some(&supervisor))?;
         if !doubts.is_empty() {
             Handle::current().block_on(self.guard.warn(&self.labels(), self.pod.attribute(POD_UID), &doubts));
         }

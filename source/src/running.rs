@@ -9,6 +9,7 @@ use crate::live::{LiveOptions, LiveTargets};
 use crate::resolve::{Resolved, default_consistency, follows_cluster, resolve};
 use crate::snapshot::MountedSnapshot;
 use crate::spec::{MountSpec, Submount};
+use efc_backend::DynBackend;
 use efc_backend::connect::Connected;
 use efc_client::peers::Peers;
 use efc_common::node::{Attr, Node};
@@ -99,6 +100,8 @@ pub struct RunningSource {
     pub cluster: ClusterLink,
     /// Its background work.
     pub tasks: TaskGroup,
+    /// The repository, if the source names a branch or a tag of one.
+    branch: Option<DynBackend>,
 }
 
 /// Returns the top directory of the commit that `spec` names, if the workers have its listing.
@@ -158,6 +161,7 @@ impl RunningSource {
         if let Some(signer) = &signer {
             tracing::info!(source = url, credentials = signer.identity(), "chose the credentials");
         }
+        let branch = (kind == SourceKind::Hub && root.is_some()).then(|| backend.clone());
         let origin = match root {
             Some(root) => Origin { spec, root, backend, tree, objects },
             None => {
@@ -189,7 +193,7 @@ impl RunningSource {
         let live = Arc::new(LiveOptions::new(user.spec, mounted.spec, mounted.keys, user.source_count, targets));
         let sharing = live.clone();
         tasks.spawn(async move { sharing.share_keys().await });
-        Ok(RunningSource { vfs, kind, url, snapshot, live, cluster, tasks })
+        Ok(RunningSource { vfs, kind, url, snapshot, live, cluster, tasks, branch })
     }
 
     /// Starts all sources of `spec` for a user that caches nothing and has no successor. Returns
@@ -232,6 +236,20 @@ impl RunningSource {
     /// Returns the name of the dataset, or the URL of the source.
     pub fn dataset(&self) -> &str {
         &self.cluster.who.dataset
+    }
+
+    /// Names the snapshot or the commit that a new mount would show, if this source shows another.
+    ///
+    /// # Errors
+    /// Fails if the masters or the origin cannot tell.
+    pub async fn newer_version(&self) -> Result<Option<String>> {
+        if let Some(snapshot) = &self.snapshot {
+            return Ok(snapshot.newer().await?.map(|newer| format!("{}@{}", newer.name, newer.digest)));
+        }
+        let Some(repository) = &self.branch else { return Ok(None) };
+        // Every locator of a repository starts with its commit.
+        let top = repository.root().await?.locator;
+        Ok((top != self.vfs.root().locator).then(|| top.escape_ascii().to_string()))
     }
 
     /// Flushes the source, ends its session and stops it.

@@ -1,11 +1,13 @@
 //! Tests shared mounts (`-o subpath=`). One mount process serves a source for the whole host, and
 //! each user gets a bind mount of a subdirectory.
 
+use crate::stores::{HubState, serve_hub};
 use efc_e2e::{Cluster, WorkerSpec, program, sized, wait_for, within};
 use efc_testkit::{assert_in_time, scratch};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,7 +32,7 @@ impl SharedMountHost {
     fn efc_fuse(&self, args: &[&str]) -> Output {
         let mut run = Command::new("timeout");
         run.arg("60").arg(program("efc").expect("program")).args(args).env("EFC_RUN_DIR", self.run.path());
-        run.output().expect("run")
+        run.env("HF_TOKEN", "hf_test").output().expect("run")
     }
 
     fn mount(&self, sub: &str, at: &Path, options: &str) -> Output {
@@ -223,4 +225,60 @@ fn a_shared_mount_is_not_duplicated_and_does_not_block_new_users() {
     [&one, &two].into_iter().for_each(|at| assert_success(&node.efc_fuse(&["umount", at.to_str().expect("utf8")])));
     wait_for("the end", TIMEOUT, || Ok(node.processes().is_empty() && mounted(node.run.path()).is_empty()))
         .expect("ended");
+}
+
+/// Mounts `url` once, and twice more after `publish`. Returns what the three mounts have in `file`.
+fn read_around_a_new_version(
+    cluster: &Cluster,
+    url: &str,
+    options: &str,
+    file: &str,
+    publish: impl Fn(),
+) -> [String; 3] {
+    let run = tempfile::Builder::new().prefix("run").tempdir_in("/tmp").expect("dir");
+    let node = SharedMountHost { run, url: url.into(), master: cluster.option() };
+    let mount = |name: &str| {
+        let at = node.run.path().join(name);
+        fs::create_dir(&at).expect("mkdir");
+        assert_success(&node.mount("/", &at, options));
+        at.join(file)
+    };
+    let old = mount("old");
+    publish();
+    let files = [old, mount("new"), mount("another")];
+    assert_eq!(node.processes().len(), 4, "each version has one supervisor and one mount process");
+    within(TIMEOUT, move || files.map(|file| fs::read_to_string(file).expect("read")))
+}
+
+#[test]
+fn a_new_user_gets_the_latest_snapshot_and_an_earlier_one_keeps_its_own() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }])?;
+    for wanted in ["latest", "auto"] {
+        let data = scratch("shared")?;
+        let url = format!("file://{}", data.path().display());
+        let publish = |name: &str| {
+            // A file that stays as it is remains readable in every snapshot.
+            fs::write(data.path().join(name), name).expect("write");
+            _ = fs::remove_file(data.path().join("version"));
+            std::os::unix::fs::symlink(name, data.path().join("version")).expect("symlink");
+            cluster.efc(&["snapshot", "create", &url, name]).expect("snapshot");
+        };
+        publish("v1");
+        let read =
+            read_around_a_new_version(&cluster, &url, &format!("snapshot={wanted}"), "version", || publish("v2"));
+        assert_eq!(read, ["v1", "v2", "v2"]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_new_user_gets_the_latest_commit_of_a_branch() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }])?;
+    let state: &HubState = Box::leak(Box::default());
+    let (_hub, hub) = serve_hub(state)?;
+    let options = format!("endpoint={hub},prefetch=off");
+    let push = || state.commits.store(1, Relaxed);
+    let read = read_around_a_new_version(&cluster, "hf://org/model@refs%2Fpr%2F1", &options, "first", push);
+    assert_eq!(read, [1, 2, 2].map(|commit| format!("{commit:040}")));
+    Ok(())
 }

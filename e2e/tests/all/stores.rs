@@ -112,7 +112,7 @@ fn google_is_read_with_a_token_of_the_metadata_service() -> Result<()> {
 #[derive(Default)]
 pub(crate) struct HubState {
     /// How often the branch has moved.
-    commits: AtomicU64,
+    pub(crate) commits: AtomicU64,
     downloads: AtomicU64,
 }
 

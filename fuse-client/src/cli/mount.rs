@@ -74,7 +74,7 @@ fn run_role(args: &MountArgs, orchestrator: &'static dyn Orchestrator) -> Result
     if !args.foreground && !args.daemon_child {
         let node =
             args.supervisor.clone().map(|socket| NodeSupervisor { socket, memory_limit: args.memory_limit.clone() });
-        for doubt in launch::mount(&spec, node.as_ref())? {
+        for doubt in launch::mount(&spec, node.as_ref())?.doubts {
             warn(&doubt);
         }
         return Ok(());
