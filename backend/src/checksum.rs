@@ -1,4 +1,4 @@
-//! Compares a file's content with a checksum that its origin keeps, or that a snapshot has recorded.
+//! Compares a file's content with a checksum from its origin or from a snapshot.
 
 use crate::ByteStream;
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};

@@ -164,8 +164,8 @@ impl SharedMountDir {
         }
     }
 
-    /// Bind-mounts the subdirectory of `options` at `mountpoint`, from this shared mount or from the
-    /// one for a newer version. Calls `start` first if that is not running, and returns it.
+    /// Bind-mounts the subdirectory of `options` at `mountpoint`, from this shared mount or from
+    /// the one for a newer version. Calls `start` first if that is not running, and returns it.
     ///
     /// # Errors
     /// Returns the error of `start`, [`Kind::NotFound`] if the source has no such directory, or

@@ -79,8 +79,8 @@ pub(crate) fn blocks(attr: &Attr) -> u64 {
     attr.used.unwrap_or(attr.size).div_ceil(512)
 }
 
-/// Returns `st_nlink`. A directory of a bucket has 1, which stands for "unknown". With 2, `find` and
-/// Perl would conclude that it has no subdirectories.
+/// Returns `st_nlink`. A directory of a bucket has 1, which stands for "unknown". With 2, `find`
+/// and Perl would conclude that it has no subdirectories.
 pub(crate) fn links(attr: &Attr, source: &DataSource) -> u32 {
     if attr.kind == FileKind::Directory && !source.counts_subdirectories() { attr.nlink.min(1) } else { attr.nlink }
 }

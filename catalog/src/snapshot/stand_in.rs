@@ -53,10 +53,10 @@ impl StandIns {
             now => now?,
         };
         let size = recorded.attr.size;
-        if now.attr.kind != FileKind::File || now.attr.size != size || now.version == file.version {
+        if now.attr.kind != FileKind::File || now.attr.size != size {
             return Err(changed());
         }
-        if now.version == recorded.version {
+        if now.version == recorded.version || now.version == file.version {
             return Ok(now.version);
         }
         let Some(checksum) = checksum.or_else(|| Checksum::of_etag(&etag_of(&recorded.version)?)) else {
@@ -70,8 +70,8 @@ impl StandIns {
         if is_same.map_err(|e| e.share())? { Ok(version) } else { Err(changed()) }
     }
 
-    /// Returns whether `file` is what the index has `recorded`. It may be an open file of an earlier
-    /// snapshot, whose content differs.
+    /// Returns whether `file` is what the index has `recorded`. It may be an open file of an
+    /// earlier snapshot, whose content differs.
     async fn is_recorded(&self, recorded: &Node, file: &Node) -> bool {
         // These make up the version of a NAS file, and a stand-in leaves them as they were.
         let facts = |attr: &Attr| (attr.fileid, attr.ctime, attr.mtime, attr.size);

@@ -46,7 +46,8 @@ pub(crate) enum SnapshotCommand {
         /// Share no page with the previous snapshot, for example because its index is damaged.
         #[arg(long)]
         full: bool,
-        /// Which files to read for a checksum. With one, a file stays readable after a chmod or touch.
+        /// Which files to read for a checksum. With one, a file stays readable after a chmod
+        /// or touch.
         #[arg(long, value_enum, default_value_t)]
         checksums: ChecksumsArg,
     },

@@ -1,8 +1,8 @@
 //! Tests that a snapshot's file is read from another version if, and only if, a checksum proves it.
 
-use super::{TIMEOUT, assert_fails, borrowed, read, snapshot, with_dataset};
+use super::{TIMEOUT, assert_fails, borrowed, read, snapshot};
 use anyhow::{Context, Result, ensure};
-use efc_e2e::{Mount, Source, run_in, within};
+use efc_e2e::{Mount, Source, run_in, s3_with_bucket, within};
 use efc_testkit::{Moto, S3Target, scratch};
 use nix::libc::ESTALE;
 use rustix::fs::inotify;
@@ -29,9 +29,10 @@ fn errno(path: impl AsRef<Path>) -> Option<i32> {
 }
 
 /// Takes the snapshots `v1` and `bare` of a NAS or a directory, and then changes every file.
-fn changed_source(kind: &str) -> Result<(Source, Vec<(String, String)>)> {
+fn changed_source(kind: &str, dataset_args: &[&str]) -> Result<(Source, Vec<(String, String)>)> {
     let source = Source::new(kind);
-    let env = with_dataset(&source)?;
+    source.create_dataset("d", dataset_args)?;
+    let env = vec![("EFC_MASTER".to_string(), source.cluster.master_addrs())];
     let writer = source.mount(&["rw"]);
     let other = scratch("other")?;
     fs::write(other.path().join("restored"), large(b'b'))?;
@@ -50,7 +51,7 @@ fn changed_source(kind: &str) -> Result<(Source, Vec<(String, String)>)> {
 #[test]
 fn a_file_stays_readable_exactly_as_long_as_its_content_stays() -> Result<()> {
     for kind in ["nfs", "file"] {
-        let (source, env) = changed_source(kind)?;
+        let (source, env) = changed_source(kind, &[])?;
         let bare = Mount::start("dataset://d@bare", &[], &borrowed(&env))?;
         assert_eq!(["chmod", "restored"].map(|name| errno(bare.path.join(name))), [Some(ESTALE); 2]);
         ensure!(bare.log()?.contains("has no checksum"), "the log says why");
@@ -73,7 +74,7 @@ fn a_file_stays_readable_exactly_as_long_as_its_content_stays() -> Result<()> {
 
 #[test]
 fn a_gateway_and_a_copy_need_the_same_proof() -> Result<()> {
-    let (source, _) = changed_source("file")?;
+    let (source, _) = changed_source("file", &[])?;
     let gateway = source.gateway(&[])?;
     assert_eq!(gateway.send("GET", "/d.v1/chmod", b"")?.body, b"old"[..]);
     ensure!(!gateway.send("GET", "/d.v1/restored", b"").is_ok_and(|answer| answer.status == 200));
@@ -84,6 +85,21 @@ fn a_gateway_and_a_copy_need_the_same_proof() -> Result<()> {
         assert_eq!(read(copy.path().join(name))?, "old");
     }
     ensure!(!copy.path().join("restored").exists());
+    Ok(())
+}
+
+#[test]
+fn a_mirror_gets_only_proven_files() -> Result<()> {
+    let mirror = s3_with_bucket();
+    let keys = scratch("keys")?;
+    fs::write(keys.path().join("akId"), mirror.target().key_id)?;
+    fs::write(keys.path().join("akSecret"), mirror.target().secret)?;
+    let options = format!("endpoint={},secret=dir:{}", mirror.endpoint(), keys.path().display());
+    let (source, _) = changed_source("nfs", &["--mirror", "s3://b/d", "--mirror-option", &options])?;
+    assert_fails(source.cluster.efc(&["sync", "dataset://d@v1", "--mirror"]), "changed since the snapshot");
+    let copies = Vec::from_iter(mirror.keys("b").into_iter().filter_map(|key| mirror.get("b", key)));
+    assert_eq!(copies.iter().filter(|copy| copy.starts_with(b"old")).count(), HARMLESS.len());
+    ensure!(copies.iter().all(|copy| copy.len() < LARGE_BYTES), "the mirror has other bytes under an old version");
     Ok(())
 }
 

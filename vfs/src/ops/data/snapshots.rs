@@ -1,6 +1,7 @@
 //! Keeps a file of a snapshot readable when its version is gone but its content is not (decision
 //! 0043).
 
+use crate::errors::gone;
 use crate::inodes::Inode;
 use crate::read::Reader;
 use crate::read::source::DataSource;
@@ -31,7 +32,13 @@ pub(super) async fn renew(source: &DataSource, reader: &Arc<Reader>, inode: &Ino
         let content = ContentId::new(source.id(), &locator, &version, attr.size);
         blocks(reader.clone(), FileRef { content, version, ..source.file(inode) })
     };
-    inode.set_version(source.stand_in(&path, &inode.current().node(), &content).await?);
+    let old = inode.current().node();
+    let version = source.stand_in(&path, &old, &content).await?;
+    if version == old.version {
+        // The origin has just refused that one.
+        return gone();
+    }
+    inode.set_version(version);
     Ok(())
 }
 
