@@ -29,7 +29,7 @@ use efc_client::peers::FileRef;
 use efc_common::id::ContentId;
 use efc_common::lease::Mode;
 use efc_common::node::{Attr, Node};
-use efc_common::{Error, Kind, Result};
+use efc_common::{Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
