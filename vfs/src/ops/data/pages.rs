@@ -130,7 +130,7 @@ impl LockedRead {
         matches!(verdict, Verdict::Refuse | Verdict::FlushFirst)
     }
 
-    /// Waits until the kernel cannot take a short reply for zeros, if this mount truncates the file.
+    /// Waits until a truncation on this mount cannot make the kernel pad a short reply with zeros.
     async fn await_truncation(&self) {
         loop {
             let ended = self.kernel.page_activity.notified();

@@ -520,7 +520,7 @@ impl Leasing {
             guard = tokio::time::timeout(leasing.timeout, leasing.leases.guard(wants)) => {
                 Ok(RequestGuards::from_guard(guard.map_err(late)??, self.usual))
             }
-            // While the session lasts, the next leader counts on a cache that has only leased facts.
+            // While the session lasts, the next leader counts on a cache of leased facts only.
             () = leasing.leases.await_absence(), if leasing.outlasts_masters => {
                 Ok(self.fallback().unwrap_or_else(RequestGuards::none))
             }

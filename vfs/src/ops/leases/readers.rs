@@ -123,7 +123,7 @@ impl Recalls {
             return if is_harmless { Duration::ZERO } else { dir.begin_recall() };
         }
         if can_expire {
-            // An earlier recall has expired the others, which matters in a large and busy directory.
+            // An earlier recall has expired the others, which matters in a large, busy directory.
             let may_be_cached = |child: &Inode| child.dir.is_some() || child.is_name_verified() || child.is_stale();
             names.extend(self.namespace.names(owner, may_be_cached).into_iter().map(|name| (owner.id, name)));
         }
