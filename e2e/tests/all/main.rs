@@ -49,6 +49,7 @@ mod power_cut;
 mod prefetch;
 mod programs;
 mod readers;
+mod renames;
 mod replicas;
 mod requests;
 mod rolling;

@@ -16,6 +16,7 @@ use super::recall::Recalls;
 use crate::errors::unless_gone;
 use crate::inodes::change::moved_below;
 use crate::inodes::{Dentry, Inode, ROOT_ID};
+use crate::ops::meta::Metadata;
 use crate::ops::meta::invalidate::Outdated;
 use crate::pending::{Overlay, has_moved, was_first_at};
 use crate::validity::Floor;
@@ -86,6 +87,21 @@ impl LeaseContext {
     }
 }
 
+impl Metadata {
+    /// Outdates what this process has cached at and below a directory whose locator has changed, and
+    /// with it the keys of all leases there. Returns the inodes whose attributes were valid.
+    pub(crate) fn outdate_tree(&self, top: &Arc<Inode>) -> Vec<Arc<Inode>> {
+        let mut inodes = self.namespace.descend(top, |inode| self.invalidate(inode, Outdated::Replies));
+        inodes.retain(|inode| {
+            let was_valid = inode.is_name_verified() || inode.is_fresh();
+            self.invalidate(inode, Outdated::Names);
+            self.invalidate(inode, Outdated::Identity);
+            was_valid
+        });
+        inodes
+    }
+}
+
 impl Recalls {
     /// Applies another mount's rename hint, if the origin confirms it.
     pub(crate) async fn apply_remote_rename(&self, renamed: &Renamed) {
@@ -124,6 +140,10 @@ impl Recalls {
             return info!(path = moved.path(), ?is_true, "the origin does not confirm a rename hint");
         }
         self.namespace.moved_away(&moved, renamed.to.clone());
+        if from != to {
+            // The rename has recalled the leases, but requests may have used the old place since.
+            self.meta.outdate_tree(&moved);
+        }
         self.leasing.hold_open_leases_below(to);
         if let Some(above) = self.path_of(&renamed.dir) {
             let path = above.join(OsStr::from_bytes(&renamed.name));

@@ -529,7 +529,11 @@ impl Edits {
         if mode == RenameMode::Exchange {
             let back = self.source.lookup(&from_dir, &from.name).await?;
             self.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator.clone()));
-        } else if let Some(moved) = to_hint
+            Box::pin(self.forget_moved_tree(&from)).await;
+        }
+        Box::pin(self.forget_moved_tree(&to)).await;
+        if mode != RenameMode::Exchange
+            && let Some(moved) = to_hint
             && self.send_rename_hint(moved, node.locator.clone(), &to.dir, &to.name).await
             && !is_dir
         {

@@ -6,6 +6,7 @@
 
 use super::change::{Edits, NameInDir};
 use crate::inodes::Inode;
+use crate::inodes::change::moved_below;
 use crate::ops::leases::freshness::{LeaseContext, RequestGuards};
 use crate::ops::leases::renamed::FOLLOW_TIMEOUT;
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use efc_common::hint::{Hint, Renamed};
 use efc_common::identity::is_provisional;
 use efc_common::lease::LeaseSpec;
 use efc_common::node::FileKind;
+use futures::future::join_all;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -23,6 +25,8 @@ use tracing::{debug, warn};
 const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a rename waits for its new parent, and how long it holds it if the store stalls.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many notifications are queued for the kernel at once.
+const NOTIFICATIONS_MAX: usize = 256;
 
 impl Edits {
     /// Lets the tree copy a large file before its rename keeps other mounts out.
@@ -79,6 +83,33 @@ impl Edits {
         match self.meta.acquire(&[], &needs).await {
             Ok(parents) => guards.keep_with(parents),
             Err(e) => warn!(path = from.dir.path(), error = %e, "other mounts may see a rename late"),
+        }
+    }
+
+    /// Drops all that is cached below a directory that this mount has just renamed to `at`.
+    ///
+    /// Where locators are paths, the leases go by them. What was cached under the old ones would
+    /// pass for valid under the new ones, which no other mount has to recall. Call this before any
+    /// other mount can reach the new location.
+    pub(crate) async fn forget_moved_tree(&self, at: &NameInDir) {
+        let is_rekeyed = self.leasing.strict.is_some() && self.source.path_locators();
+        let Some(top) = self.namespace.child(&at.dir, &at.name).filter(|top| is_rekeyed && top.dir.is_some()) else {
+            return;
+        };
+        let mut open = self.files.inodes();
+        open.retain(|file| moved_below(&file.locator(), &top.locator(), b"").is_some());
+        for file in &open {
+            // A change that has begun under an old lease must not cache its result.
+            drop(file.active().content.read().await);
+            drop(file.begin_change());
+        }
+        for batch in self.meta.outdate_tree(&top).chunks(NOTIFICATIONS_MAX) {
+            join_all(batch.iter().map(|inode| self.kernel.invalidate_size(inode))).await;
+        }
+        for file in &open {
+            if let Err(e) = self.kernel.invalidate_all_pages(file).await {
+                warn!(path = file.path(), error = %e, "cannot invalidate the kernel's pages; they may be stale");
+            }
         }
     }
 
