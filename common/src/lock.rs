@@ -34,6 +34,16 @@ impl LockFile {
         LockFile::from_bytes([&source.0[..], identity].concat().into())
     }
 
+    /// Creates the key that stands for all files of `source` in a [`WaitMode::Test`].
+    pub fn any_of(source: SourceId) -> LockFile {
+        LockFile(Bytes::copy_from_slice(&source.0))
+    }
+
+    /// Returns whether this key was made by [`LockFile::any_of`].
+    pub fn is_any(&self) -> bool {
+        self.0.len() == size_of::<SourceId>()
+    }
+
     /// Parses the output of [`LockFile::as_bytes`].
     ///
     /// # Errors

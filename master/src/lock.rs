@@ -281,6 +281,11 @@ impl LockTable {
     /// Grants, denies or queues a new request.
     fn handle_request(&mut self, name: &LockFile, who: OwnerId, want: LockRequest, out: Outbox<'_>) {
         let mut resolve = |verdict| out.push(resolved(name, who, want.id, verdict));
+        if self.open && name.is_any() && want.wait_mode == WaitMode::Test {
+            let mut of_source = self.files.iter().filter(|(other, _)| other.as_bytes().starts_with(name.as_bytes()));
+            let held = of_source.find_map(|(_, file)| file.first_conflict(who, &want.lock));
+            return resolve(held.map_or(Verdict::Granted, |(_, by)| Verdict::Denied { by, pid: 0 }));
+        }
         let Some(file) = self.files.get_mut(name) else { return };
         let against = if self.open { file.first_conflict(who, &want.lock) } else { None };
         if self.open && against.is_none() && want.wait_mode == WaitMode::Test {

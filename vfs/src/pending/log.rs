@@ -144,8 +144,16 @@ pub(crate) enum Ahead<'a> {
     Below(&'a [u8]),
 }
 
+/// Knows which objects have advisory locks, on any mount.
+#[async_trait]
+pub(crate) trait HeldLocks: Sync {
+    /// Returns whether the file with this [`Overlay::lock_id`] may be locked. `None` stands for any
+    /// file of the source.
+    async fn is_locked(&self, id: Option<u64>) -> Result<bool>;
+}
+
 /// A request to rename an entry.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub(crate) struct Rename<'a> {
     /// The old directory and name.
     pub from: (&'a Bytes, &'a [u8]),
@@ -162,6 +170,8 @@ pub(crate) struct Rename<'a> {
     pub replaces: Replaces,
     /// Notified when a directory that is being copied shows under its new name.
     pub shown: Option<&'a Notify>,
+    /// The locks that the rename must not separate from their files.
+    pub locks: Option<&'a dyn HeldLocks>,
 }
 
 /// What a dirty file may overwrite under its new name after a rename.

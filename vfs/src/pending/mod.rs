@@ -17,8 +17,8 @@ mod staged_file;
 pub(crate) use bucket::{ObjectIdentity, Replication, has_moved, is_renamed_copy, is_upload, split, was_first_at};
 pub(crate) use lane::Lane;
 pub(crate) use log::{
-    Ahead, ChangeLog, Failure, KnownName, Lifecycle, LogOwner, Overlay, Pending, Proposal, Quirks, Rename, Replaces,
-    SaveProgress, Unflushed, Wanted, WriteState,
+    Ahead, ChangeLog, Failure, HeldLocks, KnownName, Lifecycle, LogOwner, Overlay, Pending, Proposal, Quirks, Rename,
+    Replaces, SaveProgress, Unflushed, Wanted, WriteState,
 };
 
 use crate::attribute_cache::AttributeCache;

@@ -16,7 +16,7 @@ use super::versions::Versions;
 use crate::errors::unless_gone;
 use crate::inodes::Inode;
 use crate::lock::Requester;
-use crate::ops::leases::freshness::Leasing;
+use crate::ops::leases::freshness::{Leasing, RequestGuards};
 use crate::ops::meta::Metadata;
 use crate::read::source::DataSource;
 use crate::{Caller, LockRange, LockRefusal, LockResult, Locking};
@@ -37,10 +37,11 @@ pub(crate) struct Locks {
 }
 
 impl Locks {
-    /// Finds the identity of a file for locking, which survives its renames.
-    async fn identify(&self, inode: &Arc<Inode>, fh: u64) -> Result<LockFile> {
+    /// Finds the identity of a file for locking, which survives its renames while it is locked.
+    /// Also returns the guards that keep other mounts from renaming an object.
+    pub(crate) async fn identify(&self, inode: &Arc<Inode>, fh: u64) -> Result<(LockFile, Option<RequestGuards>)> {
         if !self.meta.namespace.follows() {
-            return self.identify_version(inode).await;
+            return Ok((self.identify_version(inode).await?, None));
         }
         // A file that has been locked must not turn into another.
         inode.note_read();
@@ -48,36 +49,39 @@ impl Locks {
         if is_provisional(&inode.locator()) {
             self.writes.changes.flush_node(&inode.locator(), false).await?;
         }
+        let mut guards = None;
         let (locator, id) = match &self.writes.overlay {
             Some(overlay) => {
                 // The lease comes after the news of a rename. Without it, the lock has to wait too.
-                let _guards = self.meta.guard_without_pages(inode).await;
+                guards = self.meta.guard_without_pages(inode).await.ok();
                 (inode.locator(), unless_gone(overlay.lock_id(&*self.files.get(fh)?.file).await)?)
             }
             None => (inode.locator(), Some(inode.attr().fileid).filter(|id| *id != 0)),
         };
         let file = self.name_file(&locator, id)?;
         self.files.set_lock_file(inode.id, (locator, file.clone()));
-        Ok(file)
+        Ok((file, guards))
     }
 
     pub(super) fn name_file(&self, locator: &[u8], id: Option<u64>) -> Result<LockFile> {
         LockFile::new(self.source.origin(), &id.map_or_else(|| locator.to_vec(), |id| id.to_be_bytes().to_vec()))
     }
 
-    /// Returns the identity under which a file may be locked. A native rename changes that of an
-    /// object, but the locks that it has must still be released.
+    /// Returns the identity under which a file may be locked.
     fn lock_file(&self, inode: &Inode) -> Option<LockFile> {
-        self.files.lock_file(inode).or_else(|| {
-            let mut holders = self.leasing.strict.iter().flat_map(|b| b.leases.locks().holders());
-            holders.find(|(fh, _)| self.node_of(*fh) == Some(inode.id)).map(|(_, file)| file)
-        })
+        self.files.lock_file(inode).or_else(|| self.held_file(inode))
+    }
+
+    /// Returns the identity under which this mount holds or awaits a lock on a file.
+    pub(crate) fn held_file(&self, inode: &Inode) -> Option<LockFile> {
+        let mut holders = self.leasing.strict.iter().flat_map(|b| b.leases.locks().holders());
+        holders.find(|(fh, _)| self.node_of(*fh) == Some(inode.id)).map(|(_, file)| file)
     }
 
     pub(super) async fn requester(&self, inode: &Arc<Inode>, owner: u64, handle: u64, pid: u32) -> Result<Requester> {
         let file = match self.lock_file(inode) {
             Some(file) => file,
-            None => self.identify(inode, handle).await?,
+            None => self.identify(inode, handle).await?.0,
         };
         Ok(Requester { file, owner: LockOwner(owner), handle, pid, watched: None, release_first: false })
     }
@@ -129,6 +133,7 @@ impl Locks {
             return Ok(leasing.leases.locks().unlock(&file, LockOwner(owner), range.start, range.end).await);
         }
         let ask = async {
+            let pinned = self.pin_key(inode, fh).await?;
             let mut by = self.requester(inode, owner, fh, range.pid).await?;
             let lock = lock_from_range(range);
             let wait_mode = if wait { WaitMode::Wait } else { WaitMode::Try };
@@ -146,7 +151,7 @@ impl Locks {
                     Some(Locking::OpenFile(_)) | None => {}
                 }
             }
-            leasing.leases.locks().lock(&by, lock, wait_mode).await
+            pinned.during(leasing.leases.locks().lock(&by, lock, wait_mode)).await
         };
         let verdict = tokio::select! {
             verdict = ask => verdict?,

@@ -58,6 +58,8 @@ pub(crate) struct RenameChannel {
     unconfirmed: Mutex<Option<(Bytes, Bytes)>>,
     /// Each file that has followed a rename holds a clone, until it has its new open lease.
     following: Arc<()>,
+    /// Each first lock on an object holds a clone, until the masters have it.
+    pub(crate) locking: Arc<()>,
     /// Raised when a directory of a bucket moves. The open leases below it take a moment to follow.
     pub(crate) directory_moved: Mutex<Floor>,
 }
@@ -71,6 +73,7 @@ impl RenameChannel {
             bucket,
             unconfirmed: Mutex::default(),
             following: Arc::default(),
+            locking: Arc::default(),
             directory_moved: Mutex::default(),
         }
     }

@@ -487,7 +487,8 @@ impl Edits {
         let old = (&from_dir, &from.name[..]);
         let new = (&to_dir, &to.name[..]);
         let shown = Notify::new();
-        let rename = Rename { from: old, to: new, mode, is_dir, is_in_doubt, replaces, shown: Some(&shown) };
+        let locks = Some(&*self.locks as _);
+        let rename = Rename { from: old, to: new, mode, is_dir, is_in_doubt, replaces, shown: Some(&shown), locks };
         let active = self.namespace.child(&from.dir, &from.name).map(|inode| inode.active());
         let renamed = guards.while_valid(async {
             let _renaming = OptionFuture::from(active.as_ref().map(|active| active.renaming.lock())).await;

@@ -6,6 +6,7 @@ pub(super) mod defer;
 mod direct;
 pub(super) mod kinds;
 mod links;
+mod locked;
 pub(super) mod moves;
 pub(super) mod quota;
 pub(super) mod removed;

@@ -14,7 +14,7 @@ use super::{absent_is_none, directory, split};
 use crate::attribute_cache::AttributeCache;
 use crate::pending::kept_by;
 use bytes::Bytes;
-use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, Metadata, NativeRename, is_forbidden, marker_of};
+use efc_backend::objects::{ATTRIBUTES_FLAG, Condition, Metadata, is_forbidden, marker_of};
 use efc_backend::pages;
 use efc_backend::tree::{Change, NewKind, NewNode};
 use efc_common::node::Node;
@@ -218,9 +218,6 @@ impl Entries {
         target: &Bytes,
         condition: &Condition,
     ) -> Result<bool> {
-        if self.store.limits().await?.rename == NativeRename::Nothing {
-            return Ok(false);
-        }
         self.finish_removals().await?;
         self.keep_dir(dir).await?;
         match self.store.objects.rename(from, target, condition).await {

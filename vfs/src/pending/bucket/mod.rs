@@ -49,6 +49,7 @@ mod layout;
 mod ledger;
 mod lifecycle;
 mod links;
+mod locked;
 mod meta;
 mod moving;
 mod names;

@@ -8,13 +8,14 @@
 
 use super::entries::{conflict_is_exists, exists};
 use super::file::{FileInner, FileState, ObjectHandle, Presence, Save};
+use super::locked::is_locked;
 use super::offers::Proof;
 use super::rename_gate::RenameGuard;
 use super::{Core, Rename, Replaces, absent_is_none, meta, split};
 use crate::errors::is_gone;
 use bytes::Bytes;
 use efc_backend::objects::Metadata;
-use efc_backend::objects::{Condition, is_forbidden};
+use efc_backend::objects::{Condition, NativeRename, is_forbidden};
 use efc_backend::tree::RenameMode;
 use efc_common::node::Node;
 use efc_common::{Kind, Result};
@@ -205,13 +206,13 @@ impl Core {
     /// For a directory, this also returns a guard that blocks operations below it. Drop the guard
     /// once the new location has been recorded.
     pub(super) async fn rename(self: &Arc<Self>, rename: Rename<'_>) -> Result<(Node, Option<RenameGuard<'_>>)> {
-        let Rename { from, to, mode, is_dir, is_in_doubt, replaces, shown } = rename;
+        let Rename { from, to, mode, is_dir, is_in_doubt, replaces, .. } = rename;
         let no_replace = mode == RenameMode::NoReplace;
         if no_replace {
             self.entries.check_name_free(to.0, to.1)?;
         }
         if is_dir {
-            match self.rename_directory(from, to, no_replace, shown).await {
+            match self.rename_directory(rename).await {
                 Err(e) if e.is(Kind::NotFound) => {}
                 other => return other,
             }
@@ -234,7 +235,7 @@ impl Core {
             drop(open);
         }
         let (moved, is_current) = match self.open_handle(&source).into_current().await {
-            Err(e) if e.is(Kind::NotFound) => return self.rename_directory(from, to, no_replace, shown).await,
+            Err(e) if e.is(Kind::NotFound) => return self.rename_directory(rename).await,
             other => other?,
         };
         Ok((self.rename_file(moved, is_current, &source, &target, rename).await?, None))
@@ -248,8 +249,9 @@ impl Core {
         is_current: bool,
         source: &Bytes,
         target: &Bytes,
-        Rename { from, to, mode, is_in_doubt, replaces, .. }: Rename<'_>,
+        rename: Rename<'_>,
     ) -> Result<Node> {
+        let Rename { from, to, mode, replaces, .. } = rename;
         let no_replace = mode == RenameMode::NoReplace;
         let replaced = self.open_handle(target);
         // Lock both files in key order to avoid deadlocks.
@@ -282,7 +284,7 @@ impl Core {
             true => self.store.objects.head(target).await.ok(),
             false => None,
         };
-        let moving = self.move_file(&moved, &mut inner, target, condition, is_current, is_in_doubt);
+        let moving = self.move_file(&moved, &mut inner, target, condition, is_current, rename);
         self.unlink_with(&replaced, &mut old, moving).await?;
         self.mark_removed(&replaced, &mut old);
         if is_unsaved {
@@ -310,7 +312,7 @@ impl Core {
         target: &Bytes,
         condition: Condition,
         is_current: bool,
-        is_in_doubt: bool,
+        Rename { is_in_doubt, locks, .. }: Rename<'_>,
     ) -> Result<()> {
         let Some(base) = inner.base.clone() else {
             Box::pin(self.move_unstored(inner, target)).await?;
@@ -318,7 +320,11 @@ impl Core {
             return Ok(());
         };
         let from = (&base.locator, &base.version);
-        if self.entries.rename_natively(&inner.dir, from, target, &condition).await? {
+        let original = Node { locator: base.locator.clone(), version: base.version.clone(), ..inner.node(self) };
+        if self.store.limits().await?.rename != NativeRename::Nothing
+            && !is_locked(locks, &original, &inner.metadata).await?
+            && self.entries.rename_natively(&inner.dir, from, target, &condition).await?
+        {
             inner.locator = target.clone();
             let node = inner.node(self);
             self.offers.copied(&base, &node, Proof::default());
@@ -327,9 +333,8 @@ impl Core {
             return Ok(());
         }
         self.store.check_renamable(&inner.dir).await?;
-        let original = Node { locator: base.locator.clone(), version: base.version.clone(), ..inner.node(self) };
         let current = is_current.then_some(&inner.metadata);
-        let copied = self.prepared.copy_renamed(&original, target, current, &condition).await;
+        let copied = self.prepared.copy_renamed(&original, target, current, &condition, locks).await;
         let (node, proof) = match copied.map_err(conflict_is_exists) {
             Err(e) if is_in_doubt && e.is(Kind::AlreadyExists) => {
                 let there = absent_is_none(self.store.objects.head(target).await)?.map(|(node, _)| node);

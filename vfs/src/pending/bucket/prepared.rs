@@ -6,10 +6,12 @@
 //! has changed meanwhile, the rename copies it as usual.
 
 use super::ledger::{Ledger, Upload};
+use super::locked::check_unlocked;
 use super::offers::{Proof, describe};
 use super::store::Store;
 use super::{absent_is_none, meta};
 use crate::errors::gone_is_stale;
+use crate::pending::HeldLocks;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, Metadata, NativeRename, UploadedPart};
 use efc_backend::upload::{CONCURRENT_COPIES, Parts};
@@ -171,6 +173,7 @@ impl PreparedCopies {
         target: &Bytes,
         current: Option<&Metadata>,
         condition: &Condition,
+        locks: Option<&dyn HeldLocks>,
     ) -> Result<(Node, Option<Proof>)> {
         let prepared = self.copies.lock().remove(target);
         let from = (&node.locator, &node.version);
@@ -178,7 +181,7 @@ impl PreparedCopies {
             Some(metadata) => metadata.clone(),
             None => self.store.objects.head(from.0).await.map_err(gone_is_stale)?.1,
         };
-        let metadata = for_copy(node, now, target);
+        let metadata = for_copy(node, now.clone(), target);
         // The access time in `current` may be only a local one.
         let is_unchanged = |then: Metadata| metadata == Metadata { atime: metadata.atime, ..then };
         if let Some(PreparedCopy { original, metadata: given, expected, upload, parts, proof }) = prepared
@@ -191,7 +194,10 @@ impl PreparedCopies {
         }
         match self.copy(node, target, &metadata, condition).await {
             // The object's metadata may leave no room for ours.
-            Err(e) if e.is(Kind::Invalid) => Ok((self.store.objects.copy(from, target, None, condition).await?, None)),
+            Err(e) if e.is(Kind::Invalid) => {
+                check_unlocked(locks, node, &now).await?;
+                Ok((self.store.objects.copy(from, target, None, condition).await?, None))
+            }
             copied => copied.map(|(node, proof)| (node, Some(proof))),
         }
     }

@@ -9,12 +9,15 @@
 use super::entries::exists;
 use super::file::{Base, Changes, FileInner, FileState, ObjectHandle};
 use super::journal::DEAD_AFTER;
+use super::locked::check_unlocked;
 use super::offers::Proof;
 use super::rename_gate::RenameGuard;
 use super::rename_journal::{CONCURRENT_KEYS, Originals, RenameJournal, Stamp, marked_directory, moved_key};
-use super::{Core, absent_is_none, directory, meta, split};
+use super::{Core, Rename, absent_is_none, directory, meta, split};
+use crate::pending::HeldLocks;
 use bytes::Bytes;
 use efc_backend::objects::{Condition, MARK, NativeRename};
+use efc_backend::tree::RenameMode;
 use efc_common::node::Node;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, stream};
@@ -23,7 +26,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// How long other mounts wait for the first copy to show the target, before a marker does that.
@@ -38,10 +40,7 @@ impl Core {
     /// location. Drop the guard once the new location has been recorded.
     pub(super) async fn rename_directory(
         self: &Arc<Self>,
-        from: (&Bytes, &[u8]),
-        to: (&Bytes, &[u8]),
-        no_replace: bool,
-        shown: Option<&Notify>,
+        Rename { from, to, mode, shown, locks, .. }: Rename<'_>,
     ) -> Result<(Node, Option<RenameGuard<'_>>)> {
         let source = self.store.objects.child(from.0, from.1, true)?;
         let target = self.store.objects.child(to.0, to.1, true)?;
@@ -68,7 +67,7 @@ impl Core {
             (at_source, replaces, is_empty) = examine().await?;
         }
         at_source?;
-        if no_replace && replaces {
+        if mode == RenameMode::NoReplace && replaces {
             return Err(exists());
         }
         if !is_empty {
@@ -82,11 +81,12 @@ impl Core {
         self.commit_all(dirty).await?;
         self.entries.keep_dir(from.0).await?;
         let marker = self.entries.marker(&source).await?.unwrap_or_default();
-        let moved = if replaces { None } else { self.move_natively(from.0, &source, &target).await? };
+        let moved = if replaces { None } else { self.move_natively(from.0, &source, &target, locks).await? };
         let closed = match moved {
             Some(closed) => closed,
             None => {
-                let journal = self.renames.begin_journal(from.0, to.0, &source, &target, replaces).await?;
+                let mut journal = self.renames.begin_journal(from.0, to.0, &source, &target, replaces).await?;
+                journal.locks = locks;
                 *journal.unshown.lock() = shown;
                 if replaces {
                     journal.note_shown();
@@ -100,19 +100,25 @@ impl Core {
         Ok((node, Some(closed)))
     }
 
-    /// Lets the store move the directory `source` out of `dir`. Returns `None` if it cannot.
+    /// Lets the store move the directory `source` out of `dir`. Returns `None` if it cannot, or if
+    /// a file would lose its locks.
     async fn move_natively(
         self: &Arc<Self>,
         dir: &Bytes,
         source: &Bytes,
         target: &Bytes,
+        locks: Option<&dyn HeldLocks>,
     ) -> Result<Option<RenameGuard<'_>>> {
         if self.store.limits().await?.rename != NativeRename::ToFreeNames {
             return Ok(None);
         }
         let mut closed = self.rename_gate.close(source, target).await;
-        let moving =
-            async { self.entries.rename_natively(dir, (source, &Bytes::new()), target, &Condition::Absent).await };
+        let moving = async {
+            if self.store.has_locked_below(locks, source).await? {
+                return Ok(false);
+            }
+            self.entries.rename_natively(dir, (source, &Bytes::new()), target, &Condition::Absent).await
+        };
         closed.is_moved = self.move_with_open_files(source, target, moving).await?;
         Ok(closed.is_moved.then_some(closed))
     }
@@ -347,12 +353,14 @@ impl RenameJournal<'_> {
         if let Some(dir) = marked_directory(node) {
             return self.copy_marker(&dir, Stamp::of(node)).await;
         }
-        let mut metadata = meta::renamed(node, self.renames.store.objects.head(from.0).await?.1, &to);
+        let (_, stored) = self.renames.store.objects.head(from.0).await?;
+        let mut metadata = meta::renamed(node, stored.clone(), &to);
         metadata.other.insert(MARK.into(), self.mark(Stamp::of(node)));
         metadata.keep_tags_of(from.0);
         let copied = match self.renames.copies.copy(node, &to, &metadata, &Condition::Absent).await {
             // The metadata may leave no room for the mark. A recovery then keeps both objects.
             Err(e) if e.is(Kind::Invalid) => {
+                check_unlocked(self.locks, node, &stored).await?;
                 let copied = self.renames.store.objects.copy(from, &to, None, &Condition::Absent).await;
                 copied.map(|copy| (copy, Proof::default()))
             }

@@ -23,6 +23,7 @@ use super::offers::Offers;
 use super::prepared::PreparedCopies;
 use super::store::{Store, check_deleted, journals};
 use super::{ObjectTree, absent_is_none};
+use crate::pending::HeldLocks;
 use bytes::Bytes;
 use efc_backend::Backend;
 use efc_backend::objects::{Condition, Objects};
@@ -179,6 +180,8 @@ struct StoredJournal {
 pub(super) struct RenameJournal<'a> {
     /// Who waits for the target to show in its parent.
     pub(super) unshown: parking_lot::Mutex<Option<&'a Notify>>,
+    /// The locks that must stay with their files.
+    pub(super) locks: Option<&'a dyn HeldLocks>,
     pub(super) renames: &'a Renames,
     pub(super) source: Bytes,
     pub(super) target: Bytes,
@@ -220,6 +223,7 @@ impl<'a> RenameJournal<'a> {
     async fn claim(renames: &'a Renames, locator: Bytes, record: RenameRecord, condition: Condition) -> Result<Self> {
         let journal = RenameJournal {
             unshown: None.into(),
+            locks: None,
             renames,
             source: record.source.clone().into(),
             target: record.target.clone().into(),

@@ -151,7 +151,8 @@ impl Tree for ObjectTree {
     async fn rename(&self, from: (&Bytes, &[u8]), to: (&Bytes, &[u8]), mode: RenameMode) -> Result<Node> {
         let is_in_doubt = self.is_in_doubt;
         let replaces = super::Replaces::Anything;
-        self.rename_then(Rename { from, to, mode, is_dir: false, is_in_doubt, replaces, shown: None }, &|_| ()).await
+        let rename = Rename { from, to, mode, is_dir: false, is_in_doubt, replaces, shown: None, locks: None };
+        self.rename_then(rename, &|_| ()).await
     }
 
     async fn set_attr(&self, locator: &Bytes, change: &Change) -> Result<Node> {
