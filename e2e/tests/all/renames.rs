@@ -1,11 +1,12 @@
 //! Tests that cached data, open files and locks stay right when a rename changes their leases' keys.
 
-use efc_e2e::{Cluster, Mount, Source, WorkerSpec, within};
+use efc_e2e::{Cluster, Mount, Source, WorkerSpec, kill, wait_for, within};
 use efc_testkit::http::Connection;
 use efc_testkit::oss::{BucketQuirk, OssServer};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use nix::sys::signal::Signal;
 use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
@@ -166,4 +167,204 @@ fn a_locked_object_with_full_metadata_cannot_be_renamed() {
     for mount in mounts {
         mount.finish(&["no room in its metadata"]).expect("log");
     }
+}
+
+/// Runs `work` while `mount` hears nothing. Its process gets `signal`, and is resumed or replaced
+/// afterwards. If the work needs a lease of that mount, the mount loses its session.
+fn while_deaf(mount: &Mount, signal: Signal, work: impl FnOnce() + Send + 'static) {
+    let server = mount.pid();
+    kill(mount.supervisor(), Signal::SIGSTOP).expect("stop");
+    kill(server, signal).expect("signal");
+    within(TIMEOUT, work);
+    if signal == Signal::SIGSTOP {
+        kill(server, Signal::SIGCONT).expect("resume");
+    }
+    kill(mount.supervisor(), Signal::SIGCONT).expect("resume");
+}
+
+fn open_log(path: &Path) -> File {
+    File::options().read(true).append(true).open(path).expect("open")
+}
+
+/// Returns a path that is too deep for a mount to find a file there.
+fn out_of_reach() -> String {
+    "d/".repeat(70) + "log"
+}
+
+/// Has another mount rename open files and their directories while their own mount is deaf.
+fn miss_renames(kind: &str, signal: Signal) {
+    let source = Source::new(kind);
+    let [deaf, renamer] = ["rw", "rw"].map(|option| source.mount(&[option]));
+    let here = deaf.path.clone();
+    let there = renamer.path.clone();
+    let places = [
+        ("run.tmp/below/log", "run/below/log"),
+        ("run.tmp/below/other", "run/below/other"),
+        ("logs/log", "logs/log.1"),
+        ("logs/moved", "archive/old/kept"),
+    ];
+    let top = there.clone();
+    let (logs, readers) = within(TIMEOUT, move || {
+        for (old, _) in places {
+            save(&top.join(old).with_extension("new"), "old");
+            fs::rename(top.join(old).with_extension("new"), top.join(old)).expect("rename");
+        }
+        fs::create_dir_all(top.join("archive/old")).expect("mkdir");
+        let readers = places.map(|(old, _)| File::open(here.join(old)).expect("open"));
+        assert_eq!(readers.each_ref().map(start_of), ["old"; 4]);
+        (places.map(|(old, _)| open_log(&here.join(old))), readers)
+    });
+    let top = there.clone();
+    while_deaf(&deaf, signal, move || {
+        for (from, to) in [("run.tmp", "run"), places[2], places[3]] {
+            fs::rename(top.join(from), top.join(to)).expect("rename");
+        }
+        save(&top.join("logs/log"), "next");
+    });
+    let log = || deaf.log().expect("log");
+    let is_back = || Ok(log().contains("the kernel resent") || log().contains("session with the masters was lost"));
+    wait_for("the mount to serve again", TIMEOUT, is_back).expect("resume");
+    let case = format!("{kind}, {signal}");
+    within(TIMEOUT, move || {
+        for (((_, new), mut ours), reader) in places.into_iter().zip(logs).zip(readers) {
+            let mut theirs = open_log(&there.join(new));
+            let mut lines = String::from("old");
+            for _ in 0..2 {
+                ours.write_all(b"ours").unwrap_or_else(|e| panic!("{case}, {new}: {e}"));
+                lines += "ours";
+                assert_eq!(read(&there.join(new)), lines, "{case}, {new}");
+                theirs.write_all(b"theirs").expect("append");
+                lines += "theirs";
+            }
+            assert_eq!(start_of(&reader), "old");
+            let writer = File::options().write(true).open(there.join(new)).expect("open");
+            writer.write_all_at(b"new", 0).expect("write");
+            assert_eq!(start_of(&reader), "new", "{case}, {new}");
+        }
+        assert_eq!(read(&there.join("logs/log")), "next");
+    });
+    deaf.unmount().expect("unmount");
+    renamer.finish(&[]).expect("log");
+}
+
+#[test]
+fn open_files_follow_the_renames_during_a_takeover() {
+    for kind in KINDS {
+        miss_renames(kind, Signal::SIGKILL);
+    }
+}
+
+#[test]
+fn open_files_follow_the_renames_while_their_mount_has_no_session() {
+    for kind in KINDS {
+        miss_renames(kind, Signal::SIGSTOP);
+    }
+}
+
+#[test]
+fn an_open_object_does_not_follow_to_a_copy_that_has_its_id() {
+    let source = Source::new("s3");
+    let mount = source.mount(&["rw"]);
+    let path = mount.path.join("run/log");
+    let mut log = within(TIMEOUT, move || {
+        save(&path, "old");
+        open_log(&path)
+    });
+    let target = source.target().expect("a store");
+    while_deaf(&mount, Signal::SIGKILL, move || {
+        let mut connection = Connection::open(target.authority()).expect("connect");
+        let copy = [("x-amz-copy-source", "/b/run/log")];
+        target.request_on(&mut connection, "PUT", "/b/backup/log", &copy, b"").and_then(|r| r.ok()).expect("copy");
+        target.delete("b", b"run/log").expect("delete");
+    });
+    let written = within(TIMEOUT, move || log.write_all(b"new").map_err(|e| e.kind()));
+    assert_eq!(written, Err(ErrorKind::StaleNetworkFileHandle));
+    mount.unmount().expect("unmount");
+}
+
+#[test]
+fn a_file_on_a_nas_is_not_changed_without_a_lease_after_a_missed_rename() {
+    let source = Source::new("nfs");
+    let [deaf, renamer] = ["rw", "rw"].map(|option| source.mount(&[option]));
+    let here = deaf.path.clone();
+    let missed_at = renamer.path.join(out_of_reach());
+    let heard_at = missed_at.with_file_name("heard");
+    let there = renamer.path.clone();
+    let to = heard_at.clone();
+    let [mut missed, mut heard] = within(TIMEOUT, move || {
+        fs::create_dir_all(to.parent().expect("a parent")).expect("mkdir");
+        let logs = ["missed", "heard"].map(|name| {
+            save(&there.join(name), "old");
+            open_log(&here.join(name))
+        });
+        fs::rename(there.join("heard"), to).expect("rename");
+        logs
+    });
+    let from = renamer.path.join("missed");
+    let to = missed_at.clone();
+    while_deaf(&deaf, Signal::SIGKILL, move || fs::rename(from, to).expect("rename"));
+    let again = deaf.path.join(out_of_reach());
+    within(TIMEOUT, move || {
+        assert_eq!([read(&missed_at), read(&heard_at)], ["old"; 2]);
+        assert_eq!(missed.write_all(b"new").map_err(|e| e.kind()), Err(ErrorKind::StaleNetworkFileHandle));
+        assert_eq!(start_of(&missed), "old");
+        heard.write_all(b"new").expect("the successor knows the place from the hint");
+        fs::metadata(again).expect("look up");
+        missed.write_all(b"new").expect("the lookup has found the file");
+        assert_eq!([read(&missed_at), read(&heard_at)], ["oldnew"; 2]);
+    });
+    deaf.unmount().expect("unmount");
+    renamer.finish(&[]).expect("log");
+}
+
+#[test]
+fn a_file_that_another_program_has_moved_out_of_reach_can_be_used_as_on_nfs() {
+    let source = Source::new("file");
+    let moved = source.dir.path().join(out_of_reach());
+    save(&moved, "");
+    save(&source.dir.path().join("log"), "old");
+    let [mount, other] = ["rw", "rw"].map(|option| source.mount(&[option]));
+    let path = mount.path.join("log");
+    let reader = within(TIMEOUT, move || File::open(path).expect("open"));
+    fs::rename(source.dir.path().join("log"), &moved).expect("rename");
+    let recalling = other.path.join("log");
+    within(TIMEOUT, move || {
+        save(&recalling, "next");
+        assert_eq!(start_of(&reader), "old");
+        File::options().write(true).open(moved).and_then(|file| file.write_all_at(b"new", 0)).expect("write");
+        wait_for("the new bytes", TIMEOUT / 2, || Ok(start_of(&reader) == "new")).expect("the pages are dropped");
+    });
+    finish([mount, other]);
+}
+
+/// The lookups are waiting when the successor starts, and it has many inodes to invalidate.
+#[test]
+fn a_lookup_during_a_takeover_finds_the_unflushed_file_of_another_mount() {
+    let source = Source::new("s3");
+    let store = source.s3.as_ref().expect("a store");
+    for n in 0..2000 {
+        store.put("b", format!("many/{n}"), "");
+    }
+    let [mount, writer] = ["rw", "rw"].map(|option| source.mount(&[option]));
+    let here = mount.path.clone();
+    let there = writer.path.clone();
+    let unflushed = within(TIMEOUT, move || {
+        for entry in fs::read_dir(here.join("many")).expect("list") {
+            entry.and_then(|entry| entry.metadata()).expect("stat");
+        }
+        let mut file = File::create(there.join("new")).expect("create");
+        file.write_all(b"unflushed").expect("write");
+        file
+    });
+    let path = mount.path.join("new");
+    let (sender, size) = std::sync::mpsc::channel();
+    let server = format!("/proc/{}/stat", mount.pid());
+    while_deaf(&mount, Signal::SIGKILL, move || {
+        wait_for("the end of the process", TIMEOUT, || Ok(read(server.as_ref()).contains(") Z "))).expect("kill");
+        std::thread::spawn(move || sender.send(fs::metadata(path).map(|found| found.len()).map_err(|e| e.kind())));
+    });
+    assert_eq!(size.recv_timeout(TIMEOUT), Ok(Ok(9)));
+    drop(unflushed);
+    mount.finish(&["the mount process is gone"]).expect("log");
+    writer.finish(&[]).expect("log");
 }

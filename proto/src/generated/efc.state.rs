@@ -60,6 +60,12 @@ pub struct Inode {
     /// It has shown an inode number before the NAS gave it one.
     #[prost(bool, tag = "9")]
     pub own_number: bool,
+    /// The locator of the directory that a rename hint has named for a lost file.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub moved_dir: ::prost::bytes::Bytes,
+    /// Its name there, or empty without such a hint.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub moved_name: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Name {

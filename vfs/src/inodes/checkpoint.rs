@@ -40,6 +40,8 @@ pub(super) fn wire(inode: &Inode) -> state::Inode {
         let state = inode.state.read();
         (state.content(), state.dir(), state.links())
     };
+    let moved_to = inode.is_lost().then(|| inode.active_if_any()?.moved_to.lock().clone());
+    let (moved_dir, moved_name) = moved_to.flatten().unwrap_or_default();
     state::Inode {
         id: inode.id,
         parent: dir.unwrap_or_default(),
@@ -50,6 +52,8 @@ pub(super) fn wire(inode: &Inode) -> state::Inode {
         more: links.into_iter().map(|d| state::Name { parent: d.parent.id, name: d.name }).collect(),
         lost: inode.is_lost(),
         own_number: inode.has(OWN_NUMBER),
+        moved_dir,
+        moved_name,
     }
 }
 
@@ -168,6 +172,9 @@ impl Namespace {
         let fileid = inode.attr().fileid;
         if self.follows() && (lost || inode.is_lost()) {
             inode.set(LOST);
+            if !saved.moved_name.is_empty() {
+                *inode.active().moved_to.lock() = Some((saved.moved_dir.clone(), saved.moved_name.clone()));
+            }
             if fileid != 0 {
                 self.linked.lock().insert(fileid, inode.id);
             }

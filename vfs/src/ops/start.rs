@@ -298,7 +298,7 @@ impl FsCore {
         let silly = part!(SillyDirs { state: Default::default(), unordered: origin.tree.clone() }
             uses namespace, source, files, ttl, handover);
         let recovery = part!(Recovery { left: Default::default() }
-            uses namespace, source, files, runtime, writes, leasing, handover, kernel);
+            uses namespace, source, files, runtime, writes, leasing, handover, kernel, meta);
         let reads = part!(Reads { reader, prefetcher, announcements, traces } uses files, writes, quota, kernel, meta);
         let direct = if config.workers_only { None } else { Some(origin) };
         let nas = direct.and_then(|o| o.tree.clone());

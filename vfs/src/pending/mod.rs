@@ -14,7 +14,7 @@ mod nas;
 mod slots;
 mod staged_file;
 
-pub(crate) use bucket::{ObjectIdentity, Replication, has_moved, is_renamed_copy, is_upload, split, was_first_at};
+pub(crate) use bucket::{ObjectIdentity, Replication, has_moved, is_renamed_copy, is_upload, split, was_at};
 pub(crate) use lane::Lane;
 pub(crate) use log::{
     Ahead, ChangeLog, Failure, HeldLocks, KnownName, Lifecycle, LogOwner, Overlay, Pending, Proposal, Quirks, Rename,

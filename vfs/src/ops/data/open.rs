@@ -12,6 +12,7 @@ use super::drafts::HandleUse;
 use crate::LockTable;
 use crate::inodes::{Dentry, Inode};
 use crate::journal::Journal;
+use crate::ops::leases::missed::Trail;
 use bytes::Bytes;
 use efc_backend::tree::OpenFile;
 use efc_common::lock::LockFile;
@@ -127,6 +128,7 @@ struct OpenNode {
     kept: bool,
     /// How the masters know the file at this locator, once a lock on it has been asked for.
     lock_file: Option<(Bytes, LockFile)>,
+    trail: Trail,
 }
 
 #[derive(Default)]
@@ -157,6 +159,7 @@ impl Tables {
             maybe_hidden: Vec::new(),
             kept: false,
             lock_file: None,
+            trail: Trail::default(),
         });
         node.handles += 1;
         node.uses_pages |= !handle.opening.direct;
@@ -359,6 +362,11 @@ impl OpenFiles {
         if let Some(open) = self.tables.lock().nodes.get_mut(&node) {
             open.lock_file = Some(found);
         }
+    }
+
+    /// Runs `change` on what is known about the renames of a file, if it is open.
+    pub(crate) fn with_trail<T>(&self, node: u64, change: impl FnOnce(&mut Trail) -> T) -> Option<T> {
+        self.tables.lock().nodes.get_mut(&node).map(|open| change(&mut open.trail))
     }
 
     /// Returns one of the users who have the inode open.

@@ -2,9 +2,11 @@
 
 mod flush;
 pub(super) mod freshness;
+pub(super) mod missed;
 pub(super) mod news;
 pub(super) mod open_leases;
 pub(super) mod readers;
 pub(super) mod recall;
 pub(super) mod refresh;
 pub(super) mod renamed;
+mod search;

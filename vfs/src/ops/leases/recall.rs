@@ -114,6 +114,7 @@ impl LeasedCache for Weak<FsCore> {
         let leasing = shared.leasing.clone();
         shared.tasks.spawn(async move { leasing.hold_open_leases(None).await });
         if shared.leasing.strict.is_some() {
+            shared.meta.note_missed_hints();
             // Until it has these, they can cache what lacks the dirty files.
             let needs = shared.recovery.unflushed_leases();
             let leasing = shared.leasing.clone();

@@ -6,19 +6,21 @@
 //! a rename invalidates every locator below the directory. The renaming mount therefore notifies
 //! the others through the masters before it releases its leases. The masters deliver messages in
 //! order, so another mount learns the new location before it is granted any of those leases. To a
-//! mount that misses the message, the directory appears to be removed.
+//! mount that misses the message, the directory appears to be removed. Its open files are searched
+//! for (see `missed.rs`).
 //!
 //! Any client can send such a message, also one without rights at the origin. A mount therefore
 //! follows a rename only after the origin has confirmed it.
 
 use super::freshness::LeaseContext;
+use super::missed::Trail;
 use super::recall::Recalls;
 use crate::errors::unless_gone;
 use crate::inodes::change::moved_below;
 use crate::inodes::{Dentry, Inode, ROOT_ID};
 use crate::ops::meta::Metadata;
 use crate::ops::meta::invalidate::Outdated;
-use crate::pending::{Overlay, has_moved, was_first_at};
+use crate::pending::{Overlay, has_moved, was_at};
 use crate::validity::Floor;
 use crate::{Notification, Origin};
 use bytes::Bytes;
@@ -46,13 +48,22 @@ use tracing::info;
 pub(crate) const FOLLOW_TIMEOUT: Duration = Duration::from_secs(5);
 const FOLLOW_POLL: Duration = Duration::from_millis(1);
 
+/// A file, with its name and the locator of its directory.
+pub(super) struct Place {
+    pub(super) dir: Bytes,
+    pub(super) name: Bytes,
+    pub(super) node: Node,
+}
+
 /// The state for exchanging rename messages with the other mounts of a source.
 pub(crate) struct RenameChannel {
     pub(crate) master: MasterClient,
     /// A random id with which this mount recognizes its own messages.
     pub(crate) me: u64,
     /// The origin, if it is a bucket.
-    bucket: Option<(DynObjects, DynBackend)>,
+    pub(super) bucket: Option<(DynObjects, DynBackend)>,
+    /// The old and the new locator of the directory in which a search has last found a file.
+    pub(super) last_found: Mutex<Option<(Bytes, Bytes)>>,
     /// The locators of the last rename that the origin has not confirmed. The directory may have
     /// moved on before the check, and the next message then says where.
     unconfirmed: Mutex<Option<(Bytes, Bytes)>>,
@@ -71,6 +82,7 @@ impl RenameChannel {
             master,
             me: rand::random(),
             bucket,
+            last_found: Mutex::default(),
             unconfirmed: Mutex::default(),
             following: Arc::default(),
             locking: Arc::default(),
@@ -102,6 +114,40 @@ impl Metadata {
             was_valid
         });
         inodes
+    }
+
+    /// Moves an open file that has lost the name `former` to the place where the origin has it.
+    pub(super) fn move_open_file(
+        &self,
+        leasing: &LeaseContext,
+        inode: &Arc<Inode>,
+        former: Option<Dentry>,
+        Place { dir, name, node }: Place,
+    ) {
+        if inode.is_lost() {
+            // No lease may have covered its pages, and the lease of its new name would vouch for
+            // them.
+            self.kernel.mark_pages_stale(inode);
+        }
+        match former.clone().zip(leasing.dir_at(&self.namespace, &dir)) {
+            Some((at, parent)) => self.renamed((&at.parent, &at.name), (&parent, &name), &node),
+            None => {
+                self.namespace.relocate(inode, node.locator);
+                self.namespace.detach_moved(inode, Some((dir, name)));
+            }
+        }
+        inode.invalidate();
+        self.files.with_trail(inode.id, |trail| *trail = Trail::default());
+        // No recall has ended the old name, and a new writer there must not get this file.
+        if let Some(at) = former
+            && self.leasing.strict.is_none()
+        {
+            self.invalidate(&at.parent, Outdated::Names);
+            self.invalidate_path(inode);
+            self.kernel.notify(Notification::ExpireEntry { parent: at.parent.id, name: at.name });
+        }
+        self.handover.commit_journal();
+        self.leasing.hold_open_lease_with(inode, leasing.others.following.clone());
     }
 }
 
@@ -204,29 +250,7 @@ impl Recalls {
             None => self.meta.name_checker(inode).run(self.confirm_move(inode, to, dir, name)).await,
         };
         let Some((former, node)) = found else { return false };
-        if inode.is_lost() {
-            // No lease may have covered its pages, and the lease of its new name would vouch for
-            // them.
-            self.kernel.mark_pages_stale(inode);
-        }
-        match former.clone().zip(leasing.dir_at(&self.namespace, dir)) {
-            Some((at, parent)) => self.meta.renamed((&at.parent, &at.name), (&parent, name), &node),
-            None => {
-                self.namespace.relocate(inode, to.clone());
-                self.namespace.detach_moved(inode, Some((dir.clone(), name.clone())));
-            }
-        }
-        inode.invalidate();
-        // No recall has ended the old name, and a new writer there must not get this file.
-        if let Some(at) = former
-            && self.leasing.strict.is_none()
-        {
-            self.meta.invalidate(&at.parent, Outdated::Names);
-            self.meta.invalidate_path(inode);
-            self.kernel.notify(Notification::ExpireEntry { parent: at.parent.id, name: at.name });
-        }
-        self.handover.commit_journal();
-        self.leasing.hold_open_lease_with(inode, leasing.others.following.clone());
+        self.meta.move_open_file(leasing, inode, former, Place { dir: dir.clone(), name: name.clone(), node });
         true
     }
 
@@ -275,7 +299,7 @@ impl Recalls {
         // Identical uploads share an id, and one with other rights must not pass for this file.
         if old.attr.fileid == implied_id(&old.version) && !self.meta.shows_alike(&old.attr, &node.attr) {
             let (_, metadata) = leasing.others.bucket.as_ref()?.0.head(to).await.ok()?;
-            was_first_at(&metadata, to, &old.locator).then_some(())?;
+            was_at(&metadata, to, &old.locator).then_some(())?;
         }
         overlay.follow_file(&old.locator, to).await;
         Some(node)

@@ -12,14 +12,10 @@ use bytes::Bytes;
 use efc_common::lease::{FileKey, LeaseSpec, Mode};
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// The maximum number of attempts to acquire a request's leases. A new link or a rename during the
 /// wait can change which leases are needed.
 const ATTEMPTS: usize = 16;
-/// How often a request checks whether the cleanup of a session has ended.
-const CLEANUP_POLL: Duration = Duration::from_millis(20);
 
 impl Metadata {
     /// Acquires the lease guards for changing an inode, and verifies its name if necessary.
@@ -45,7 +41,11 @@ impl Metadata {
         };
         for _ in 0..ATTEMPTS {
             let wants = needs(leasing)?;
-            let guards = self.leasing.wait_for_leases(leasing, wants.clone()).await?;
+            let guards = match self.writes.tree {
+                Some(_) => leasing.after_cleanup(|| self.leasing.wait_for_leases(leasing, wants.clone())).await?,
+                // The cleanup of a read-only mount expires names, which waits for their lookups.
+                None => self.leasing.wait_for_leases(leasing, wants.clone()).await?,
+            };
             for inode in changed.iter().filter(|i| self.leasing.needs_name_check(i)) {
                 unless_gone(self.refresh(inode, guards.freshness).await)?;
             }
@@ -71,21 +71,10 @@ impl Metadata {
     }
 
     /// Acquires the guards for reading an inode, for a request that holds no locked page.
-    ///
-    /// Readers bypass the leases while a lost or inherited session is cleaned up. On a bucket, they
-    /// would miss another mount's unflushed writes. This request cannot block the cleanup, so it
-    /// waits for the next session instead.
     pub(crate) async fn guard_without_pages(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
-        let begun = Instant::now();
-        loop {
-            let guards = self.guard_inode(inode, Mode::Shared).await?;
-            let is_cleaning =
-                |b: &LeaseContext| b.leases.valid_until() <= Instant::now() && begun.elapsed() < b.timeout;
-            if !guards.bypassing || inode.dir.is_some() || !self.leasing.strict.as_ref().is_some_and(is_cleaning) {
-                return Ok(guards);
-            }
-            drop(guards);
-            tokio::time::sleep(CLEANUP_POLL).await;
+        match self.leasing.strict.as_ref().filter(|_| inode.dir.is_none()) {
+            Some(leasing) => leasing.after_cleanup(|| self.guard_inode(inode, Mode::Shared)).await,
+            None => self.guard_inode(inode, Mode::Shared).await,
         }
     }
 
@@ -120,6 +109,11 @@ impl Metadata {
             let place = leasing.scope_of_lost(inode);
             let want = target.spec(mode).or(place.clone().map(|scope| LeaseSpec { scope, mode }));
             let mut guards = self.leasing.wait_with_open_lease(leasing, want, more(leasing)).await?;
+            if matches!(target, LeaseTarget::Lost | LeaseTarget::Nameless)
+                && Box::pin(self.follow_nameless(leasing, inode, mode, guards.freshness)).await?
+            {
+                continue;
+            }
             if target == LeaseTarget::Lost {
                 // Only a lookup could confirm the place, so each request fetches the attributes.
                 // The pages stay until a recall or a new version drops them.

@@ -606,6 +606,9 @@ impl Metadata {
                 break linked.inspect(|node| self.namespace.relocate(inode, node.locator.clone()));
             }
         };
+        if Box::pin(self.follow_unless_found(inode, found.as_ref(), freshness)).await {
+            return Ok(None);
+        }
         match &found {
             Some(_) => inode.set_name_verified(!freshness.ttl.is_zero()),
             // The file was created here and has not been flushed yet.

@@ -414,11 +414,14 @@ impl Edits {
         }
         self.writes.upload_ahead(Ahead::All, Some((&from.dir, &from.name))).await?;
         self.meta.await_closed_elsewhere(&to.dir).await?;
-        if self.recovery.was_renamed(&request) {
+        if let Some(former) = self.recovery.was_renamed(&request) {
             let guards = self.guard_rename(&from, &to).await?;
             self.directories.will_change(&to.dir, Some(&to.name));
             self.dir_changed(&from.dir, &Ok(()), &RequestGuards::none());
             self.dir_changed(&to.dir, &Ok(()), &RequestGuards::none());
+            if let Some((former, moved)) = former.zip(self.namespace.child(&to.dir, &to.name)) {
+                self.send_rename_hint(former, moved.locator(), &to.dir, &to.name).await;
+            }
             return Ok(((), guards));
         }
         self.quota.check_one_volume(&from, &to)?;

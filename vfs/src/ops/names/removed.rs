@@ -536,7 +536,8 @@ impl FsCore {
                 }
             }
         });
-        futures::join!(leases, logs, heartbeats);
+        let unplaced = repeat(&this, |shared| async move { shared.meta.revalidate_unplaced().await });
+        futures::join!(leases, logs, heartbeats, unplaced);
     }
 }
 

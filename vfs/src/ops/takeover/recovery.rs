@@ -2,12 +2,15 @@
 //! `failover.rs` describes how it has recorded them.
 
 use super::failover::{Handover, TrackedRequest};
+use crate::errors::is_gone;
 use crate::inodes::change::Update;
 use crate::inodes::{Inode, Namespace, ROOT_ID};
 use crate::ops::data::open::{OpenFiles, SillyRenamed};
 use crate::ops::data::pages::KernelView;
 use crate::ops::data::uploads::WritePath;
 use crate::ops::leases::freshness::Leasing;
+use crate::ops::leases::renamed::FOLLOW_TIMEOUT;
+use crate::ops::meta::Metadata;
 use crate::ops::meta::replaced::LostFile;
 use crate::ops::names::removed::remove_silly_renamed;
 use crate::pending::Pending;
@@ -48,8 +51,9 @@ const PROBE_DELAY: Duration = Duration::from_secs(5);
 /// What the predecessor left unfinished.
 #[derive(Default)]
 pub(crate) struct Unfinished {
-    /// The ids of rename requests that already took effect.
-    renamed: Mutex<HashSet<u64>>,
+    /// The ids of rename requests that already took effect, each with the former locator that other
+    /// mounts may not have been told of.
+    renamed: Mutex<HashMap<u64, Option<Bytes>>>,
     /// The node id of each unfinished append, by request id.
     appends: Mutex<BTreeMap<u64, u64>>,
     appended: Notify,
@@ -72,6 +76,7 @@ pub(crate) struct Recovery {
     pub(crate) leasing: Arc<Leasing>,
     pub(crate) handover: Arc<Handover>,
     pub(crate) kernel: Arc<KernelView>,
+    pub(crate) meta: Arc<Metadata>,
 }
 
 impl Recovery {
@@ -110,6 +115,13 @@ impl Recovery {
                 Some(attempt::What::Rename(r)) => self.recover_rename(unique, &r).await?,
                 Some(attempt::What::Append(a)) => drop(self.left.appends.lock().insert(unique, a.node)),
                 None => {}
+            }
+        }
+        if let Some(leasing) = &self.leasing.strict {
+            // A rename hint finds a directory by the key of its lease.
+            let inherited = state.inodes.iter().filter_map(|saved| self.namespace.get(saved.id));
+            for dir in inherited.filter(|inode| inode.dir.is_some()) {
+                drop(leasing.dir(&self.namespace, &dir));
             }
         }
         self.restore_files(state, files).await;
@@ -225,9 +237,10 @@ impl Recovery {
             path = format!("{}/{}", to.path(), r.new_name.escape_ascii()),
             "a rename by the previous mount process had already taken effect"
         );
-        self.left.renamed.lock().insert(unique);
         let is_known = namespace.child(&from, &r.name).is_some_and(|i| has_id(&moved, i.attr().fileid))
             || is_known_as(&from, &r.name, &moved);
+        let former = namespace.child(&from, &r.name).filter(|_| is_known && !r.exchange).map(|known| known.locator());
+        self.left.renamed.lock().insert(unique, former.filter(|locator| !is_provisional(locator)));
         match at_source {
             _ if !is_known => {}
             Some(back) if r.exchange => {
@@ -246,9 +259,10 @@ impl Recovery {
         }
     }
 
-    /// Returns whether the predecessor completed this rename, and clears that record.
-    pub(crate) fn was_renamed(&self, request: &TrackedRequest) -> bool {
-        request.is_in_doubt() && self.left.renamed.lock().remove(&request.unique)
+    /// Returns `Some` if the predecessor completed this rename, and clears that record. It has the
+    /// former locator if a rename hint may still be due.
+    pub(crate) fn was_renamed(&self, request: &TrackedRequest) -> Option<Option<Bytes>> {
+        request.is_in_doubt().then(|| self.left.renamed.lock().remove(&request.unique))?
     }
 
     /// Waits for the predecessor's unfinished appends to `node`, other than this request itself.
@@ -293,6 +307,7 @@ impl Recovery {
         let opened: Vec<_> = by_node.into_iter().map(|(node, handles)| (node, handles, files.remove(&node))).collect();
         let count = opened.len();
         let mut lost = 0;
+        let search_end = Instant::now() + FOLLOW_TIMEOUT;
         let opened = stream::iter(opened).map(|(node, handles, fd)| async move {
             let inode = self.namespace.get(node)?;
             let write = handles.iter().any(|h| h.flags & libc::O_ACCMODE != libc::O_RDONLY);
@@ -305,7 +320,13 @@ impl Recovery {
                     own.inspect(|node| self.catch_up(&inode, node));
                     Ok(file)
                 }
-                None => self.open_again(&inode, fd, write).await,
+                None => match self.open_again(&inode, fd, write).await {
+                    // No process has heard of the renames during the takeover.
+                    Err(e) if is_gone(&e) && self.meta.follow_inherited(&inode, search_end).await => {
+                        self.open_again(&inode, None, write).await
+                    }
+                    opened => opened,
+                },
             };
             Some((inode, handles, file, kept))
         });

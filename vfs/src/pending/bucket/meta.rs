@@ -20,6 +20,8 @@ use xxhash_rust::xxh3::xxh3_64;
 const FILE_ID: &str = "efc-file";
 /// The metadata key that makes up for renames in a [`lock_id`].
 const LOCK_OFFSET: &str = "efc-lock";
+/// The metadata key that tells which locator the last rename has taken an object from.
+const LAST_MOVE: &str = "efc-moved";
 /// The metadata key for hashes of the versions that the last two renames have copied, because a
 /// copy can get another ETag. Like any checksum, it is dropped when the content changes.
 pub(super) const ORIGINALS: &str = "efc-checksum";
@@ -205,12 +207,20 @@ impl ObjectIdentity {
 
 /// Keeps the [`lock_id`] of a file that moves from one locator to another.
 pub(super) fn move_lock(m: &mut Metadata, from: &[u8], to: &[u8]) {
-    set_number(m, LOCK_OFFSET, number(m, LOCK_OFFSET) ^ xxh3_64(from) ^ xxh3_64(to));
+    let step = xxh3_64(from) ^ xxh3_64(to);
+    let earlier = number(m, LOCK_OFFSET);
+    set_number(m, LOCK_OFFSET, earlier ^ step);
+    // The offset says the same after a first rename, and metadata has little room.
+    if earlier != 0 {
+        set_number(m, LAST_MOVE, step);
+    }
 }
 
-/// Returns whether renames have brought the object with the metadata `m` from `first` to `now`.
-pub(crate) fn was_first_at(m: &Metadata, now: &[u8], first: &[u8]) -> bool {
-    number(m, LOCK_OFFSET) == xxh3_64(now) ^ xxh3_64(first)
+/// Returns whether renames have brought the object with the metadata `m` from `former` to `now`.
+/// Only its first locator and the one before its last rename are known.
+pub(crate) fn was_at(m: &Metadata, now: &[u8], former: &[u8]) -> bool {
+    let way = xxh3_64(now) ^ xxh3_64(former);
+    [LOCK_OFFSET, LAST_MOVE].into_iter().any(|key| number(m, key) == way)
 }
 
 /// Returns the metadata `m` of the object `original` for its copy at `target`, in a rename.

@@ -76,7 +76,7 @@ mod written;
 mod xattrs;
 
 pub(super) use lifecycle::open;
-pub(crate) use meta::{ObjectIdentity, is_renamed_copy, was_first_at};
+pub(crate) use meta::{ObjectIdentity, is_renamed_copy, was_at};
 pub(crate) use rename_journal::has_moved;
 pub(crate) use replicas::Replication;
 
