@@ -1,4 +1,4 @@
-//! Tests that cached data, open files and locks stay right when a rename changes their leases' keys.
+//! Tests that cached data, open files and locks stay right when a rename changes their keys.
 
 use efc_e2e::{Cluster, Mount, Source, WorkerSpec, kill, wait_for, within};
 use efc_testkit::http::Connection;
@@ -112,6 +112,11 @@ fn a_lock_stays_with_its_object_on_a_store_that_renames_by_itself() {
     let mounts = ["consistency=strict", "consistency=strict", "consistency=ttl=60"].map(mount);
     let [holder, other, lax] = mounts.each_ref().map(|mount| mount.path.clone());
     let _store = within(TIMEOUT, move || {
+        save(&holder.join("lax/todo"), "job");
+        // The first change of a mount probes the store, with copies.
+        for top in [&holder, &other, &lax] {
+            save(&top.join("first"), "");
+        }
         // Returns how many objects the store has copied.
         let rename = |renamer: &Path, from: &str, to: &str| {
             store.reset_stats();
@@ -127,10 +132,8 @@ fn a_lock_stays_with_its_object_on_a_store_that_renames_by_itself() {
             assert!(!is_free(&other.join(at("jobs/running"))));
             assert_eq!(rename(renamer, &at("jobs"), &at("taken")), 1);
             assert!(!is_free(&other.join(at("taken/running"))));
-            assert_eq!(
-                rename(renamer, &at("idle/todo"), &at("idle/done")) + rename(renamer, &at("idle"), &at("old")),
-                0
-            );
+            assert_eq!(rename(renamer, &at("idle/todo"), &at("idle/done")), 0);
+            assert_eq!(rename(renamer, &at("idle"), &at("old")), 0);
 
             // Without a lock the store renames, and the next lock must use the new key.
             held.unlock().expect("unlock");
@@ -138,7 +141,6 @@ fn a_lock_stays_with_its_object_on_a_store_that_renames_by_itself() {
             held.try_lock().expect("lock");
             assert!(!is_free(&other.join(at("taken/again"))));
         }
-        save(&holder.join("lax/todo"), "job");
         let _held = locked(&holder.join("lax/todo"));
         assert_eq!(rename(&lax, "lax/todo", "running"), 1);
         store
@@ -332,7 +334,7 @@ fn a_file_that_another_program_has_moved_out_of_reach_can_be_used_as_on_nfs() {
         save(&recalling, "next");
         assert_eq!(start_of(&reader), "old");
         File::options().write(true).open(moved).and_then(|file| file.write_all_at(b"new", 0)).expect("write");
-        wait_for("the new bytes", TIMEOUT / 2, || Ok(start_of(&reader) == "new")).expect("the pages are dropped");
+        wait_for("the new bytes", TIMEOUT / 4, || Ok(start_of(&reader) == "new")).expect("the pages are dropped");
     });
     finish([mount, other]);
 }

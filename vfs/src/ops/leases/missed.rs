@@ -117,8 +117,8 @@ impl Metadata {
         self.source.path_locators() && !is_removed && self.follow_by_search(leasing, inode, end).await
     }
 
-    /// Makes the kernel drop the pages of the changed files that no lease covers. It would otherwise
-    /// keep them for as long as their readers do not ask for attributes.
+    /// Makes the kernel drop the pages of the changed files that no lease covers. It would
+    /// otherwise keep them for as long as their readers do not ask for attributes.
     pub(crate) async fn revalidate_unplaced(&self) {
         if self.writes.quirks.identifies_by_key {
             return;

@@ -103,8 +103,8 @@ impl LeaseContext {
 }
 
 impl Metadata {
-    /// Outdates what this process has cached at and below a directory whose locator has changed, and
-    /// with it the keys of all leases there. Returns the inodes whose attributes were valid.
+    /// Outdates what this process has cached at and below a directory whose locator has changed,
+    /// and with it the keys of all leases there. Returns the inodes whose attributes were valid.
     pub(crate) fn outdate_tree(&self, top: &Arc<Inode>) -> Vec<Arc<Inode>> {
         let mut inodes = self.namespace.descend(top, |inode| self.invalidate(inode, Outdated::Replies));
         inodes.retain(|inode| {
