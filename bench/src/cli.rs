@@ -95,6 +95,9 @@ struct TrainingArgs {
 struct MastersArgs {
     #[command(flatten)]
     size: masters::ClusterSize,
+    /// The kinds of mounts to measure, one after the other.
+    #[arg(long, value_delimiter = ',', default_value = "strict,read-only,ttl")]
+    kinds: Vec<masters::MountKind>,
     /// Write the result as JSON to this file.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -377,9 +380,11 @@ fn measure_dashboard(args: &DashboardArgs) -> Result<()> {
 }
 
 fn measure_masters(args: &MastersArgs) -> Result<()> {
-    let (start_load, cost) = (load(), masters::run(args.size)?);
-    cost.print(args.size);
-    save(&args.json, &json!({ "machine": machine(start_load), "size": args.size, "masters": cost }))
+    let start_load = load();
+    let measure = |kind: &_| masters::run(args.size, *kind).inspect(|cost| cost.print(args.size));
+    let costs = args.kinds.iter().map(measure).collect::<Result<Vec<_>>>()?;
+    masters::compare_storms(&costs);
+    save(&args.json, &json!({ "machine": machine(start_load), "size": args.size, "masters": costs }))
 }
 
 fn measure_training(args: &TrainingArgs) -> Result<()> {

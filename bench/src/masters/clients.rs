@@ -1,16 +1,14 @@
 //! Simulated workers and mounts. Each has its own connection, and makes the calls of a real one.
 
-use super::ClusterSize;
+use super::holder::hold;
+use super::{ClusterSize, MountKind};
 use anyhow::Result;
-use efc_client::lease::{LeaseLink, LinkEvent, SessionIdentity};
 use efc_client::master::MasterClient;
-use efc_common::id::{Incarnation, RingEpoch, SourceId};
-use efc_common::lease::{Claim, DirKey, GrantNumber, LeaseNotice, LeaseRequest, LeaseSpec, RequestId, Scope};
+use efc_common::id::{Incarnation, RingEpoch};
 use efc_common::task::TaskGroup;
 use efc_proto::control::{RegisterWorkerRequest, WorkerInfo, WorkerLoad, WorkerState};
 use efc_proto::telemetry::{ReportRequest, Reporter};
 use nix::sched::{CloneFlags, unshare};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -24,6 +22,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The clients. The threads share only atomics, because they cannot use each other's descriptors.
 #[derive(Default)]
 pub(super) struct Crowd {
+    pub(super) kind: MountKind,
     /// How many should run, and how many have started.
     pub(super) workers: AtomicU64,
     pub(super) workers_up: AtomicU64,
@@ -31,21 +30,25 @@ pub(super) struct Crowd {
     pub(super) mounts_up: AtomicU64,
     /// Until this is set, a mount takes one lease.
     pub(super) takes_all_leases: AtomicBool,
-    pub(super) granted: AtomicU64,
+    /// How many leases the mounts hold now, and how many they have given up.
+    pub(super) held: AtomicU64,
+    pub(super) recalls: AtomicU64,
+    /// Counts the mounts' messages about sessions and leases.
+    pub(super) requests: AtomicU64,
     pub(super) evictions: AtomicU64,
     pub(super) has_ended: AtomicBool,
     /// The ring epoch of each worker and then each mount, or `u64::MAX` before it starts.
     epochs: Vec<AtomicU64>,
     /// The last term in which all leases of each mount were confirmed, likewise.
-    terms: Vec<AtomicU64>,
+    pub(super) terms: Vec<AtomicU64>,
 }
 
 impl Crowd {
-    pub(super) fn start(addrs: Vec<String>, size: ClusterSize) -> Arc<Crowd> {
+    pub(super) fn start(addrs: Vec<String>, size: ClusterSize, kind: MountKind) -> Arc<Crowd> {
         let unset = |count| (0..count).map(|_| u64::MAX.into()).collect();
         let mounts = size.mounts + size.storm + 1;
-        let crowd =
-            Arc::new(Crowd { epochs: unset(size.workers + 1 + mounts), terms: unset(mounts), ..Crowd::default() });
+        let epochs = unset(size.workers + 1 + mounts);
+        let crowd = Arc::new(Crowd { kind, epochs, terms: unset(mounts), ..Crowd::default() });
         for thread in 0..THREADS {
             let (crowd, addrs) = (crowd.clone(), addrs.clone());
             std::thread::spawn(move || crowd.run(thread, &addrs, size).inspect_err(|e| eprintln!("{e:#}")));
@@ -117,16 +120,7 @@ impl Crowd {
 
     async fn mount(self: Arc<Self>, master: MasterClient, number: u64, size: ClusterSize, tasks: TaskGroup) {
         let ring = first_ring(&master).await;
-        let who = SessionIdentity { client: format!("gpu-node-{number}:1:/mnt/datasets"), dataset: "dataset-0".into() };
-        let (link, mut events) = LeaseLink::start(master.clone(), who, None, &tasks);
-        let mut holder =
-            Holder { crowd: &self, number, all: size.leases, link, held: BTreeMap::new(), term: 0, is_up: false };
-        holder.link.open();
-        let hold = async {
-            while let Some(event) = events.recv().await {
-                holder.handle(event);
-            }
-        };
+        let hold = hold(&self, &master, number, size, &tasks);
         let report = crate::dashboard::simulate_mount(&master, crate::dashboard::workloads(number as usize, 1));
         tokio::join!(hold, self.follow_ring(&master, size.workers + 1 + number, ring), report);
     }
@@ -154,68 +148,4 @@ pub(crate) async fn until_done<T, F: Future<Output = efc_common::Result<T>>>(cal
 async fn first_ring(master: &MasterClient) -> (u64, String) {
     let ring = until_done(|| master.get_ring(RingEpoch(0), "", Duration::ZERO)).await;
     (ring.epoch, ring.cluster)
-}
-
-/// The leases of one mount, each on a directory of its own.
-struct Holder<'a> {
-    crowd: &'a Crowd,
-    number: u64,
-    all: u64,
-    link: LeaseLink,
-    held: BTreeMap<Scope, Claim>,
-    /// The term of the leader that has been sent the claims.
-    term: u64,
-    is_up: bool,
-}
-
-impl Holder<'_> {
-    fn handle(&mut self, event: LinkEvent) {
-        match event {
-            LinkEvent::Opened { incarnation, welcome, .. } => {
-                self.term = welcome.term;
-                self.ask(incarnation, welcome.term);
-            }
-            LinkEvent::Renewed { incarnation, term, .. } => self.ask(incarnation, term),
-            LinkEvent::Refused { .. } => {
-                self.crowd.evictions.fetch_add(1, Relaxed);
-                self.held.clear();
-                self.link.open();
-            }
-            LinkEvent::Lease { notice: LeaseNotice::Grant { scope, mode, number, exceptions, .. }, .. } => {
-                let is_new = self
-                    .held
-                    .insert(scope.clone(), Claim { scope, mode, number, exceptions, is_unflushed: false })
-                    .is_none();
-                self.crowd.granted.fetch_add(is_new.into(), Relaxed);
-                self.crowd.mounts_up.fetch_add((!std::mem::replace(&mut self.is_up, true)).into(), Relaxed);
-                if self.unconfirmed().next().is_none() {
-                    self.crowd.terms[self.number as usize].store(self.term, Relaxed);
-                }
-            }
-            _ => {}
-        }
-    }
-
-    fn unconfirmed(&self) -> impl Iterator<Item = &Claim> {
-        self.held.values().filter(|claim| claim.number <= GrantNumber::before(self.term))
-    }
-
-    /// Claims the leases from an earlier leader, and requests the missing ones.
-    fn ask(&mut self, incarnation: Incarnation, term: u64) {
-        let (is_new, request) = (std::mem::replace(&mut self.term, term) != term, RequestId(term));
-        let claims = Vec::from_iter(self.unconfirmed().cloned());
-        if is_new || !claims.is_empty() {
-            self.link
-                .send(incarnation, LeaseRequest::Reclaim { request, term, claims, part: 0, parts: 1, locks: vec![] });
-        }
-        let count = if self.is_up && self.crowd.takes_all_leases.load(Relaxed) { self.all } else { 1 };
-        if (self.held.len() as u64) < count {
-            let dir = |n| {
-                DirKey::new(SourceId([1; 16]), format!("jobs/trainer-{}/checkpoints/step-{n}/", self.number).as_bytes())
-            };
-            let wants =
-                (0..count).flat_map(dir).map(LeaseSpec::read).filter(|want| !self.held.contains_key(&want.scope));
-            self.link.send(incarnation, LeaseRequest::Acquire { request, wants: wants.collect() });
-        }
-    }
 }
