@@ -53,10 +53,9 @@ impl SourceUser<'_> {
         let own = self.cluster.trust.own();
         let is_tenant = own.as_ref().is_some_and(|own| own.is_tenant());
         let follows = follows_cluster(options, self.consistency);
-        let adds_leases = follows && !is_tenant;
-        Config {
-            consistency: if adds_leases { Consistency::Strict(self.consistency.ttl()) } else { self.consistency },
-            outlasts_masters: adds_leases,
+        let config = Config {
+            consistency: self.consistency,
+            outlasts_masters: false,
             // Only a cluster with certificates has tenants.
             tells_changes: options.read_write && is_shared && own.is_some(),
             watches_changes: follows && own.is_some(),
@@ -80,7 +79,8 @@ impl SourceUser<'_> {
             replay: options.replay.clone(),
             // The kernel refuses an image on a file system that passes files through.
             passthrough: if options.erofs { PassthroughMode::Off } else { options.passthrough },
-        }
+        };
+        if follows && !is_tenant { config.following_cluster() } else { config }
     }
 }
 

@@ -130,6 +130,13 @@ impl Config {
         self.consistency.is_strict() || self.protects_open_files && self.needs_open_leases(origin)
     }
 
+    /// Returns these settings for a mount that has a TTL without having asked for one. It sees its
+    /// cluster's changes at once, and relies on the TTL while the masters are away.
+    #[must_use]
+    pub fn following_cluster(self) -> Config {
+        Config { consistency: Consistency::Strict(self.consistency.ttl()), outlasts_masters: true, ..self }
+    }
+
     /// Returns whether the file system cannot serve without the masters.
     pub fn needs_masters(&self) -> bool {
         self.consistency.is_strict() && !self.outlasts_masters
