@@ -25,6 +25,7 @@ use crate::read::{ReadTarget, Reader, TIMESTAMP_GRANULARITY_MAX};
 use crate::streams::ReadPlan;
 use crate::validity::Freshness;
 use crate::waits::Call;
+use bytes::Bytes;
 use efc_backend::tree::OpenFile;
 use efc_common::lease::Mode;
 use efc_common::{Kind, Result};
@@ -139,7 +140,15 @@ impl Reads {
     ) -> Result<R::Data> {
         for _ in 0..VERSIONS_MAX {
             if let Some(file) = self.uncached(inode) {
-                return self.read_open::<R>(inode, &*file, range).await;
+                let size = inode.size();
+                let data = self.read_open(inode, &*file, range.clone()).await?;
+                // Another client has shortened the file. The page state must hear of that before
+                // the kernel does, which could otherwise fill the rest with zeros.
+                let is_cut = range.start + (data.len() as u64) < range.end.min(size).min(inode.size());
+                if is_cut && unless_gone(self.meta.refresh(inode, freshness).await)?.is_some() {
+                    continue;
+                }
+                return Ok(R::copied(vec![data]));
             }
             if self.writes.changes.is_placeholder(&inode.current().version) {
                 // Write-back or a previous mount process has flushed the file.
@@ -157,7 +166,7 @@ impl Reads {
         }
         // The file has no fixed version, so read it without the caches.
         let handle = self.files.get(fh)?;
-        self.read_open::<R>(inode, &*handle.file, range).await
+        Ok(R::copied(vec![self.read_open(inode, &*handle.file, range).await?]))
     }
 
     /// Reads a file that the origin has. What this mount has just stored needs no request.
@@ -181,11 +190,11 @@ impl Reads {
     }
 
     /// Reads without the caches.
-    async fn read_open<R: ReadTarget>(&self, inode: &Inode, file: &dyn OpenFile, range: Range<u64>) -> Result<R::Data> {
+    async fn read_open(&self, inode: &Inode, file: &dyn OpenFile, range: Range<u64>) -> Result<Bytes> {
         let data = self.meta.source.users().reader(&inode.current().attr, Some(inode)).run(file.read(range)).await?;
         // An open object loads or preserves whatever its key holds at that time.
         let is_other = file.staged_node().is_some_and(|node| !inode.compare(&node).is_same_file());
-        if is_other && !self.files.has_writer(inode.id) { gone() } else { Ok(R::copied(vec![data])) }
+        if is_other && !self.files.has_writer(inode.id) { gone() } else { Ok(data) }
     }
 
     /// Returns the open file to read from if current or recent writes rule out the caches.
