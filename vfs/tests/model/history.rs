@@ -72,7 +72,11 @@ pub(crate) struct Allowed {
 
 impl Allowed {
     pub(crate) fn any(&self, matches: impl Fn(&Contents) -> bool) -> bool {
-        self.states.iter().flatten().chain(&self.moved).any(matches)
+        self.contents().any(matches)
+    }
+
+    pub(crate) fn contents(&self) -> impl Iterator<Item = &Contents> {
+        self.states.iter().flatten().chain(&self.moved)
     }
 
     /// Returns whether only one answer is right.
@@ -120,7 +124,9 @@ impl History {
             let recalls = me.config.read_write && !(of_name && begun < me.resumes_until);
             recalls && before(step.returned) && Some(writer.cut_off_until) < step.returned
         };
+        let falls_back = me.config.outlasts_masters && begun < me.cut_off_until;
         let is_leased = me.config.consistency.is_strict()
+            && !falls_back
             && strict_writer.is_some_and(|writer| before(step.stored) || is_recalled(writer));
         is_first || has_expired || is_refreshed || (is_own || is_leased) && (step.changes_name || !of_name)
     }

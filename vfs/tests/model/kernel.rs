@@ -35,6 +35,11 @@ pub(crate) type Place = (&'static str, &'static str);
 /// How long a blocked notification holds up those behind it.
 const BLOCKED_NOTIFICATION_TIME: Duration = Duration::from_millis(50);
 
+/// The threads that send requests. One inside `open` and one that fills pages are told apart.
+const ANY_THREAD: u32 = 1;
+const OPENING_THREAD: u32 = 2;
+const READING_THREAD: u32 = 3;
+
 #[derive(Clone, Copy)]
 struct CachedAttr {
     attr: NodeAttr,
@@ -200,7 +205,7 @@ impl Kernel {
     ) -> Result<U> {
         // A real clock would have moved since the event that led to this request.
         sleep(Duration::from_millis(1)).await;
-        let mut by = Caller { pid: 1, unique: self.tick(), ..Caller::default() };
+        let mut by = Caller { pid: ANY_THREAD, unique: self.tick(), ..Caller::default() };
         loop {
             let ModelProcess { vfs, tasks, keeper } = self.serving().await;
             let (reply, replied) = oneshot::channel();
@@ -322,13 +327,17 @@ impl Kernel {
     }
 
     async fn attr(self: &Arc<Self>, node: &Arc<KnownNode>) -> Result<NodeAttr> {
+        self.attr_for(ANY_THREAD, node).await
+    }
+
+    async fn attr_for(self: &Arc<Self>, thread: u32, node: &Arc<KnownNode>) -> Result<NodeAttr> {
         let CachedAttr { attr, until, .. } = *node.attr.lock();
         let target = node.clone();
         if until > Instant::now() {
             return Ok(attr);
         }
         let cache = move |k: &Kernel, out: AttrOut, sent| (k.cache_attr(&target, out, sent), out.attr).1;
-        self.request(|vfs, _| vfs.getattr(node.id), cache).await
+        self.request(|vfs, by| vfs.getattr_by(&Caller { pid: thread, ..*by }, node.id), cache).await
     }
 
     async fn set_attr(self: &Arc<Self>, node: &Arc<KnownNode>, change: Change, fh: Option<u64>) -> Result<()> {
@@ -391,7 +400,7 @@ impl Kernel {
     pub(crate) async fn open_node(self: &Arc<Self>, node: Arc<KnownNode>, flags: i32) -> Result<Descriptor> {
         node.require(libc::S_IFREG)?;
         // The kernel needs the mode to check permissions.
-        self.attr(&node).await?;
+        self.attr_for(OPENING_THREAD, &node).await?;
         if self.serving().await.vfs.is_read_only() {
             return Ok(Descriptor::new(node, None));
         }
@@ -646,6 +655,10 @@ impl Downstream for Notifier {
 
     fn is_killed(&self, _thread: u32) -> bool {
         self.kernel.closing.lock().1
+    }
+
+    async fn is_opening(&self, thread: u32) -> bool {
+        thread == OPENING_THREAD
     }
 
     async fn holders(&self, _closing: Closing) -> Holders {

@@ -25,6 +25,10 @@
 //!
 //! A fourth one checks that a bucket only ever holds whole checkpoints (see `world/drafts.rs`).
 //!
+//! A fifth one loads whole files on read-only mounts, writers and mounts that only look, while the
+//! files are replaced, rewritten and moved, also from outside (see `world/versions.rs`). A program
+//! gets one version with its size, or an error. It is the newest, unless the mount asks for less.
+//!
 //! All of them leave out workers, locks, quotas and users' hard links.
 //!
 //! A failure prints its seed. `EFC_SIM_SEED=n` replays that seed and prints its events, and
@@ -34,6 +38,7 @@ mod bucket;
 mod chance;
 mod history;
 mod kernel;
+mod loads;
 mod masters;
 mod nas;
 mod process;
@@ -49,6 +54,7 @@ const MAIN_TEST: &str = "mounts_keep_their_promises_whatever_happens";
 const REMOVALS_TEST: &str = "open_files_outlast_their_removal";
 const PAGES_TEST: &str = "the_page_cache_shows_only_what_the_file_has_held";
 const DRAFTS_TEST: &str = "a_checkpoint_is_whole_or_absent";
+const VERSIONS_TEST: &str = "a_reader_gets_one_whole_version";
 /// Events that the seeds must contain, so that the checks cannot pass for lack of trouble.
 const TROUBLE: [&str; 16] = [
     "Dirty(Some",
@@ -126,6 +132,13 @@ fn the_page_cache_shows_only_what_the_file_has_held() {
 fn a_checkpoint_is_whole_or_absent() {
     let trouble = ["killed Some", "failed true", "goes down", "fences", "takes over", "duplicate", "has loaded"];
     explore(DRAFTS_TEST, world::drafts::run, &trouble);
+}
+
+#[test]
+fn a_reader_gets_one_whole_version() {
+    let trouble =
+        ["renames the folder", "replaces", "shortens", "outside:", "Stale", "takes over", "loses the masters"];
+    explore(VERSIONS_TEST, world::versions::run, &trouble);
 }
 
 /// Longer runs have found faults with these. A change of timing can make a seed miss its race.

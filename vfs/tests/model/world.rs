@@ -8,6 +8,7 @@ pub(crate) mod pages;
 pub(crate) mod removals;
 mod rivals;
 mod scripts;
+pub(crate) mod versions;
 
 use crate::chance::{event, finish_blocking_tasks, moment, one_of, pause};
 use crate::history::{Contents, History, Observer};

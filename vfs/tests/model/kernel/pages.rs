@@ -3,7 +3,7 @@
 //! Each function names its counterpart in Linux 6.12 (`fs/fuse` and `mm/filemap.c`). Pages are
 //! tiny, so that small files have many. The model leaves out writes through mappings.
 
-use super::{Descriptor, Kernel, KnownNode};
+use super::{Descriptor, Kernel, KnownNode, READING_THREAD};
 use crate::chance::{event, one_of, pause};
 use bytes::Bytes;
 use efc_backend::tree::Change;
@@ -124,6 +124,13 @@ impl Kernel {
         self.read_mapping(file, range).await
     }
 
+    /// Handles `lseek` with `SEEK_END`, which takes the cached size even if a newer one was
+    /// overtaken. Follows `fuse_file_llseek`.
+    pub(crate) async fn seek_end(self: &Arc<Self>, file: &Descriptor) -> Result<u64> {
+        self.attr(&file.node).await?;
+        Ok(file.node.size())
+    }
+
     /// Reads from the page cache without asking for attributes, as a mapping does.
     pub(crate) async fn read_mapping(self: &Arc<Self>, file: &Descriptor, range: Range<u64>) -> Result<Vec<u8>> {
         let mut data = Vec::new();
@@ -211,7 +218,9 @@ impl Kernel {
                     *locked.page.data.lock() = Some(bytes.to_vec());
                 }
             };
-            let send = |vfs: &Vfs, by: &Caller| vfs.read(by, id, fh.unwrap_or(0), at, Buffers);
+            let send = |vfs: &Vfs, by: &Caller| {
+                vfs.read(&Caller { pid: READING_THREAD, ..*by }, id, fh.unwrap_or(0), at, Buffers)
+            };
             let filled = if is_last_attempt {
                 let reply = kernel.request(send, |_, data, _| data).await;
                 pause(&[0, 0, 5]).await;
@@ -231,8 +240,8 @@ impl Kernel {
     /// Returns the byte that fills the rest of its pages. Follows `fuse_read_update_size`.
     ///
     /// A mount is to blame for zeros only if the READ `is_protected`. It can refuse a READ of
-    /// several pages, and hold its notifications back for a repetition. It can do nothing about the
-    /// kernel's own truncation, which locks no reader out.
+    /// several pages, and hold its notifications back for a repetition. It is also to blame
+    /// during a truncation of its own, for which it can make the reply wait.
     fn lower_size(&self, node: &KnownNode, size: u64, sent: u64, is_protected: bool) -> u8 {
         let mut cached = node.attr.lock();
         if size >= cached.attr.size {
@@ -240,7 +249,7 @@ impl Kernel {
         }
         if cached.changed > sent || cached.is_size_unstable {
             event!("    m{} ignores the size {size} of an overtaken READ", self.mount);
-            return if is_protected && !cached.is_size_unstable { 0 } else { UNAVOIDABLE_ZERO };
+            return if is_protected || cached.is_size_unstable { 0 } else { UNAVOIDABLE_ZERO };
         }
         event!("    m{} lowers its size to {size}", self.mount);
         cached.attr.size = size;
@@ -305,20 +314,27 @@ impl Kernel {
         let _alone = file.node.lock.write().await;
         file.node.attr.lock().is_size_unstable = true;
         let change = Change { size: Some(size), ..Change::default() };
-        let node = file.node.clone();
-        let apply = move |kernel: &Kernel, out: AttrOut, sent| {
-            let mut cached = node.attr.lock();
-            let is_overtaken = cached.changed > sent;
-            if cached.attr.size != out.attr.size {
-                kernel.note_new_size(&node);
-            }
-            cached.attr = out.attr;
-            cached.until = if is_overtaken { Instant::now() } else { Instant::now() + out.ttl };
-            cached.changed = kernel.tick();
-        };
-        let resized = self.request(|vfs, by| vfs.setattr(by, file.node.id, change, file.fh), apply).await;
+        let send = |vfs: &Vfs, by: &Caller| vfs.setattr(by, file.node.id, change, file.fh);
+        let reply = self.request(send, |_, out, sent| (out, sent)).await;
+        // The program's own thread applies the reply, once it has woken up.
+        pause(&[0, 0, 5]).await;
+        if reply.as_ref().is_ok_and(|(out, sent)| self.take_new_size(&file.node, out, *sent)) {
+            event!("    m{} takes the size {size} from its truncation", self.mount);
+            file.node.pages.reclaim();
+            file.node.pages.invalidate(0..u64::MAX).await;
+        }
         file.node.attr.lock().is_size_unstable = false;
-        resized
+        reply.map(drop)
+    }
+
+    /// Applies the reply to a truncation from the tick `sent`. Returns whether the size changes.
+    fn take_new_size(&self, node: &KnownNode, out: &AttrOut, sent: u64) -> bool {
+        let mut cached = node.attr.lock();
+        let is_overtaken = cached.changed > sent;
+        let old = std::mem::replace(&mut cached.attr, out.attr);
+        cached.until = if is_overtaken { Instant::now() } else { Instant::now() + out.ttl };
+        cached.changed = self.tick();
+        old.size != out.attr.size
     }
 
     /// Handles [`efc_vfs::Notification::RaiseSize`]. Follows `fuse_notify_store`.

@@ -186,7 +186,7 @@ impl World {
 
     /// Returns whether the mount may have an object open that was changed without notice. If
     /// another file has taken its key, even a change after a refresh is a conflict.
-    fn has_outdated_object(&self, mount: &ModelMount, at: Place) -> bool {
+    pub(super) fn has_outdated_object(&self, mount: &ModelMount, at: Place) -> bool {
         let since = |at, opened| self.history.borrow().allowed(at, mount.number, opened);
         let is_outdated = |&(place, opened): &(Place, Duration)| {
             (place == at || !since(place, opened).is_one_file()) && since(at, opened).has_unnotified_change
