@@ -124,8 +124,10 @@ pub(crate) fn log(operation: &'static str, inode: &Inode, e: &Error) {
         Kind::PermissionDenied if Actor::current().user().is_some() && operation != "read" => {
             debug!(operation, path = inode.path(), error = %e, "refused");
         }
-        // An unmount ends the kernel's read-ahead, for which no program waits.
-        Kind::Cancelled if operation == "read" => debug!(operation, path = inode.path(), error = %e, "cancelled"),
+        // An unmount ends read-ahead and the lookups of announcements, for which no program waits.
+        Kind::Cancelled if matches!(operation, "read" | "lookup" | "getattr") => {
+            debug!(operation, path = inode.path(), error = %e, "cancelled")
+        }
         // A store's refusal can look like a program's mistake, and only its words tell the cause.
         Kind::Invalid | Kind::NotPermitted | Kind::NoQuota | Kind::Busy if is_http_refusal(e) => {
             warn!(operation, path = inode.path(), error = %e, "the store has refused an operation");

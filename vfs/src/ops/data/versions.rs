@@ -118,7 +118,9 @@ impl Versions {
         {
             return Ok(data);
         }
-        inode.active().served.lock().missing = Some(old.version.clone());
+        if inode.active().served.lock().missing.replace(old.version.clone()).is_none() {
+            self.meta.expire_lost_version(inode);
+        }
         gone()
     }
 

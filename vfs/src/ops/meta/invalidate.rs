@@ -92,4 +92,13 @@ impl Metadata {
             self.kernel.notify(Notification::ExpireEntry { parent: d.parent.id, name: d.name });
         }
     }
+
+    /// Like [`Metadata::expire_stale_inode`], for a program that gets ESTALE. It will open the file
+    /// again at once, so no pause may keep the listing that has misled it.
+    pub(crate) fn expire_lost_version(&self, inode: &Arc<Inode>) {
+        if let Some(at) = inode.dentry() {
+            self.invalidate(&at.parent, Outdated::Names);
+        }
+        self.expire_stale_inode(inode);
+    }
 }

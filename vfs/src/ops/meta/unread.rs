@@ -94,7 +94,7 @@ impl FsCore {
         let call = ReadCall { thread, begun: Instant::now(), resent: false };
         match self.reads.read_cached((call, Buffers), inode, 0..1, None).await {
             Err(e) if e.is(Kind::Stale) => {
-                self.meta.expire_stale_inode(inode);
+                self.meta.expire_lost_version(inode);
                 Err(e)
             }
             _ => Ok(()),
