@@ -141,6 +141,7 @@ fn move_directory<'a>(dir: &'a Bytes, from: &'a [u8], to: &'a [u8]) -> Rename<'a
         is_in_doubt: false,
         replaces: super::Replaces::Anything,
         shown: None,
+        locks: None,
     }
 }
 
