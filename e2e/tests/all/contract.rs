@@ -505,6 +505,27 @@ fn a_rotated_log_grows_but_never_turns_into_its_twin() {
 }
 
 #[test]
+fn a_log_is_followed_beside_new_files_and_never_into_its_successor() {
+    with_readers("s3", &["ro,readahead=0"], |there, here| {
+        let append = |name: &str| File::options().append(true).open(there.join(name))?.write_all(b"!");
+        fs::write(there.join("unread"), "first").expect("write");
+        fs::write(there.join("begun"), vec![b'o'; LARGE]).expect("write");
+        fs::write(there.join("rotated"), "header").expect("write");
+        let [unread, begun, rotated] =
+            ["unread", "begun", "rotated"].map(|name| File::open(here.join(name)).expect(name));
+        assert_eq!(byte_at(&begun, 0), Ok(b'o'));
+        assert_eq!(byte_at(&rotated, 0), Ok(b'h'));
+        fs::write(there.join("beside"), "").expect("write");
+        ["unread", "begun"].into_iter().try_for_each(append).expect("append");
+        assert_eq!(byte_at(&unread, 5), Ok(b'!'));
+        assert_eq!(byte_at(&begun, LARGE), Ok(b'!'));
+        fs::rename(there.join("rotated"), there.join("rotated.1")).expect("rename");
+        fs::write(there.join("rotated"), "header of the next run").expect("write");
+        assert_eq!(byte_at(&rotated, 6), Err(ErrorKind::UnexpectedEof));
+    });
+}
+
+#[test]
 fn a_log_is_followed_although_it_never_stops_growing() {
     let source = Source::new("file");
     let mut log = File::create(source.dir.path().join("log")).expect("create");

@@ -93,7 +93,8 @@ done
 # Rules 1 to 3 of docs/reference/semantics.md. Each scenario prints what the reader at $1 has seen.
 exportfs -i -o rw,no_root_squash,no_subtree_check,fsid=0 127.0.0.1:/run/export
 exportfs -f
-replaced() { echo old >"$2"; stat "$1" >/dev/null; echo newer >"$2.new"; mv "$2.new" "$2"; cat "$1"; }
+# A file of another size would give ESTALE, because `open` has told the old size.
+replaced() { echo older >"$2"; stat "$1" >/dev/null; echo newer >"$2.new"; mv "$2.new" "$2"; cat "$1"; }
 changed() { cp data "$2"; { head -c 10; eval "$3"; cat; } <"$1" | cmp - data && echo whole; }
 grown() { echo one >"$2"; { cat; echo two >>"$2"; sleep 3; cat; } <"$1" | xargs; }
 rules() {

@@ -10,7 +10,7 @@
 use super::versions::{STAT_TIMEOUT, Versions};
 use crate::errors::{gone, unless_gone};
 use crate::inodes::ends::{FINGERPRINT_BYTES, Fingerprint};
-use crate::inodes::served::Witness;
+use crate::inodes::served::{SEGMENT, Witness};
 use crate::inodes::{Inode, InodeSnapshot};
 use crate::pending::{ObjectIdentity, is_renamed_copy};
 use efc_common::identity::implied_id;
@@ -18,11 +18,14 @@ use efc_common::node::Node;
 use efc_common::{Error, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
+use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// How many segments are compared of a log that keeps growing, or after a `chmod`.
 const SAMPLE: usize = 16;
 const CONCURRENT_SEGMENTS: usize = 8;
+/// The largest unread file that is compared in order to follow it.
+const UNREAD_BYTES_MAX: u64 = 1 << 30;
 
 /// How the mount has come upon a new version.
 #[derive(Debug, Clone, Copy)]
@@ -39,6 +42,8 @@ pub(super) struct Discovery {
 /// What the origin says about an inode's file and a new version.
 pub(super) struct Kinship {
     pub(super) is_same_file: bool,
+    /// Whether both have identities, and those differ.
+    is_other_file: bool,
     /// Whether it is the same content, which an object's metadata can show after a copy.
     is_copy: bool,
     /// The new version's own.
@@ -84,7 +89,7 @@ impl Versions {
         if how.is_copy || old.version == new.version {
             return Ok(Some(Proof { has_equal_bytes: true, identity: inode.active().served.lock().identity }));
         }
-        let Kinship { is_same_file, is_copy, identity } = self.kinship(inode, new).await?;
+        let Kinship { is_same_file, is_other_file, is_copy, identity } = self.kinship(inode, new).await?;
         let proof = |has_equal_bytes| Some(Proof { has_equal_bytes, identity });
         if is_copy {
             return Ok(proof(true));
@@ -92,20 +97,21 @@ impl Versions {
         if !self.has_right(inode, new, is_same_file).await? {
             return Ok(None);
         }
+        let has_grown = new.attr.size > old.attr.size;
+        let may_continue = has_grown && how.is_at_end && !is_other_file;
         let Some((last, _)) = served.last() else {
-            let continues = old.attr.size == 0 && how.is_at_end;
-            let fits =
-                continues || new.attr.size == old.attr.size || is_same_file && self.may_resize(inode, new, how).await?;
+            let fits = new.attr.size == old.attr.size
+                || is_same_file && self.may_resize(inode, new, how).await?
+                || may_continue && self.begins_with_unread(inode, new).await?;
             return Ok(if fits { proof(true) } else { None });
         };
-        let has_grown = new.attr.size > old.attr.size;
         let (is_log, is_incomplete) = {
             let active = inode.active();
             let served = active.served.lock();
             (served.is_log, served.is_incomplete)
         };
         // Another file would be cut to the old size, unless the readers have got that far.
-        let may_grow = is_same_file || last.end == old.attr.size && how.is_at_end;
+        let may_grow = is_same_file || may_continue && last.end == old.attr.size;
         if new.attr.size < old.attr.size || has_grown && !may_grow || !inode.compare(new).is_same_file() {
             return Ok(None);
         }
@@ -144,6 +150,23 @@ impl Versions {
         Ok(is_text(&self.fetch(inode, new, 0..new.attr.size.min(FINGERPRINT_BYTES as u64)).await?))
     }
 
+    /// Returns whether `new` begins with all bytes of an unread file, which the workers may still
+    /// have. A program that waits at its end then follows it without any identity.
+    async fn begins_with_unread(&self, inode: &Inode, new: &Node) -> Result<bool> {
+        let file = Arc::new(self.source.file(inode));
+        if file.size > UNREAD_BYTES_MAX || !inode.compare(new).is_same_file() {
+            return Ok(false);
+        }
+        for start in (0..file.size).step_by(SEGMENT as usize) {
+            let range = start..file.size.min(start + SEGMENT);
+            let Some(old) = unless_gone(self.reads.reader.copy(&file, range.clone()).await)? else { return Ok(false) };
+            if old != self.fetch(inode, new, range).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns whether a change of its mode, owners, links or name accounts for the new version of
     /// a file. Its size and mtime alone do not, because `cp -p` keeps them.
     async fn has_only_new_attributes(&self, inode: &Inode, old: &InodeSnapshot, new: &Node) -> Result<bool> {
@@ -165,6 +188,7 @@ impl Versions {
         let Some(objects) = &self.objects else {
             return Ok(Kinship {
                 is_same_file: inode.compare(new).is_proven_same_file(),
+                is_other_file: false,
                 is_copy: false,
                 identity: None,
             });
@@ -177,8 +201,11 @@ impl Versions {
         let is_copy = new.attr.size == old.attr.size && is_renamed_copy(&metadata, &old.version);
         let identity = ObjectIdentity::of(&found, metadata);
         // The first change in place stores the id that the object has implied until then.
-        let known = inode.active().served.lock().identity.map_or(implied_id(&old.version), |known| known.file_id);
-        Ok(Kinship { is_same_file: identity.file_id == known, is_copy, identity: Some(identity) })
+        let known = inode.active().served.lock().identity;
+        let is_same_file = identity.file_id == known.map_or(implied_id(&old.version), |known| known.file_id);
+        // An outside program can only append by uploading, which leaves no stored id.
+        let is_other_file = !is_same_file && known.is_some() && identity.file_id != implied_id(&found.version);
+        Ok(Kinship { is_same_file, is_other_file, is_copy, identity: Some(identity) })
     }
 
     /// Returns the identity of the object that `inode` stands for. If nobody has asked for it while

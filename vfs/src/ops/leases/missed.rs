@@ -9,7 +9,7 @@
 //! have renamed it, changes fail instead, because that mount relies on the leases.
 
 use super::freshness::LeaseContext;
-use super::renamed::{FOLLOW_TIMEOUT, Place};
+use super::renamed::{FOLLOW_TIMEOUT, FoundFile};
 use crate::errors::{is_gone, unless_gone};
 use crate::inodes::Inode;
 use crate::ops::meta::Metadata;
@@ -202,7 +202,7 @@ impl Metadata {
 
     /// Takes the name at `place` from any other inode that a lookup has made for the same file. The
     /// two would not see each other's writes. Returns false if that inode is open.
-    fn free_name(&self, leasing: &LeaseContext, inode: &Inode, place: &Place) -> bool {
+    fn free_name(&self, leasing: &LeaseContext, inode: &Inode, place: &FoundFile) -> bool {
         let Some(dir) = leasing.dir_at(&self.namespace, &place.dir) else { return true };
         match self.namespace.child(&dir, &place.name).filter(|other| other.id != inode.id) {
             Some(other) if self.files.is_open(other.id) => return false,

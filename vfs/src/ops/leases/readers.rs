@@ -14,11 +14,15 @@ use crate::ops::meta::invalidate::Outdated;
 use crate::validity::{Freshness, Stamp};
 use efc_common::lease::{LeaseSpec, Mode, Scope};
 use efc_common::node::FileKind;
+use futures::future::join_all;
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// As many as the leader lets a session keep.
 const LEASES_MAX: usize = 100_000;
+/// The most objects whose identity a recall asks for. Each costs one request, and only once.
+const IDENTIFIED_MAX: usize = 16;
 
 /// Returns the settings of the lease table for a read-only mount with this `ttl`. Warm reads never
 /// reach the mount, so a lease that seems idle is in use for as long as the kernel may cache.
@@ -81,6 +85,7 @@ impl Recalls {
             return;
         }
         let inodes = self.nodes_in(leasing, scope);
+        self.identify_latest(&inodes).await;
         let mut invalidations = Invalidations::default();
         let mut renewing = Duration::ZERO;
         for owner in leasing.nodes(&self.namespace, scope.dir()) {
@@ -88,10 +93,6 @@ impl Recalls {
         }
         for inode in inodes {
             let was_valid = inode.is_name_verified() || inode.is_fresh();
-            if was_valid && inode.kind == FileKind::File && matches!(scope, Scope::File(..)) {
-                // The writer is waiting, so the object is still the one that may be open.
-                self.versions.identify_soon(&inode).await;
-            }
             self.meta.acls.invalidate(&inode);
             inode.invalidate();
             // The inode stands for one version, so its pages stay valid.
@@ -99,6 +100,19 @@ impl Recalls {
         }
         tokio::time::sleep(renewing).await;
         self.invalidate_in_kernel(invalidations).await;
+    }
+
+    /// Learns the identities of the objects that have changed last, so that readers can follow
+    /// further changes. The writer is still waiting, and afterwards no recall will come first.
+    async fn identify_latest(&self, inodes: &[Arc<Inode>]) {
+        if self.versions.objects.is_none() {
+            return;
+        }
+        let may_be_open =
+            |inode: &&Arc<Inode>| inode.kind == FileKind::File && (inode.is_name_verified() || inode.is_fresh());
+        let mut files = Vec::from_iter(inodes.iter().filter(may_be_open));
+        files.sort_by_cached_key(|file| Reverse(file.attr().mtime));
+        join_all(files.into_iter().take(IDENTIFIED_MAX).map(|file| self.versions.identify_soon(file))).await;
     }
 
     /// Collects the names that the kernel may have cached under `scope`, whose key belongs to

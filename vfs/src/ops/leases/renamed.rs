@@ -49,7 +49,7 @@ pub(crate) const FOLLOW_TIMEOUT: Duration = Duration::from_secs(5);
 const FOLLOW_POLL: Duration = Duration::from_millis(1);
 
 /// A file, with its name and the locator of its directory.
-pub(super) struct Place {
+pub(super) struct FoundFile {
     pub(super) dir: Bytes,
     pub(super) name: Bytes,
     pub(super) node: Node,
@@ -122,7 +122,7 @@ impl Metadata {
         leasing: &LeaseContext,
         inode: &Arc<Inode>,
         former: Option<Dentry>,
-        Place { dir, name, node }: Place,
+        FoundFile { dir, name, node }: FoundFile,
     ) {
         if inode.is_lost() {
             // No lease may have covered its pages, and the lease of its new name would vouch for
@@ -250,7 +250,7 @@ impl Recalls {
             None => self.meta.name_checker(inode).run(self.confirm_move(inode, to, dir, name)).await,
         };
         let Some((former, node)) = found else { return false };
-        self.meta.move_open_file(leasing, inode, former, Place { dir: dir.clone(), name: name.clone(), node });
+        self.meta.move_open_file(leasing, inode, former, FoundFile { dir: dir.clone(), name: name.clone(), node });
         true
     }
 

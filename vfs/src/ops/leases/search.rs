@@ -7,7 +7,7 @@
 //! Likeness only decides what is tried first. A file counts as found by its identity alone.
 
 use super::freshness::LeaseContext;
-use super::renamed::Place;
+use super::renamed::FoundFile;
 use crate::inodes::change::moved_below;
 use crate::inodes::{Inode, InodeSnapshot};
 use crate::ops::meta::Metadata;
@@ -38,7 +38,7 @@ struct Page {
 
 impl Metadata {
     /// Returns where the origin has the file of `inode`, or `None` if it is not nearby.
-    pub(super) async fn search(&self, leasing: &LeaseContext, inode: &Inode) -> Option<Place> {
+    pub(super) async fn search(&self, leasing: &LeaseContext, inode: &Inode) -> Option<FoundFile> {
         let old = inode.current();
         // The other files of a renamed directory are found with one request each.
         let last_found = leasing.others.last_found.lock().clone();
@@ -59,7 +59,7 @@ impl Metadata {
             entries.retain(|entry| !is_own_name(&entry.name));
             // The listing of a bucket has no ids.
             if let Some(Entry { name, node }) = entries.iter().find(|entry| self.has_same_id(inode, &entry.node)) {
-                return Some(Place { dir: page.dir, name: name.clone(), node: node.clone() });
+                return Some(FoundFile { dir: page.dir, name: name.clone(), node: node.clone() });
             }
             let mut paths = self.likely_paths(leasing, &old, &page, &entries);
             paths.truncate(probes_left);
@@ -116,11 +116,11 @@ impl Metadata {
     }
 
     /// Returns the first of the `paths` that has the file of `inode`.
-    async fn probe(&self, leasing: &LeaseContext, inode: &Inode, paths: Vec<Bytes>) -> Option<Place> {
+    async fn probe(&self, leasing: &LeaseContext, inode: &Inode, paths: Vec<Bytes>) -> Option<FoundFile> {
         let probes = Vec::from_iter(paths.iter().map(|path| self.find_at(leasing, inode, path)));
         let node = join_all(probes).await.into_iter().flatten().next()?;
         let (dir, name) = leasing.split(&node.locator);
-        Some(Place { dir, name, node })
+        Some(FoundFile { dir, name, node })
     }
 
     async fn find_at(&self, leasing: &LeaseContext, inode: &Inode, path: &Bytes) -> Option<Node> {
