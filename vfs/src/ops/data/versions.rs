@@ -107,6 +107,7 @@ impl Versions {
         how: Discovery,
         wanted: Option<&Range<u64>>,
     ) -> Result<Option<Bytes>> {
+        let has_failed_before = inode.active().served.lock().missing.is_some();
         if let Some(new) = self.successor(inode, old).await?
             && let Some(data) = unless_gone(self.advance_to(inode, old, new, how, wanted).await)?
         {
@@ -118,7 +119,8 @@ impl Versions {
         {
             return Ok(data);
         }
-        if inode.active().served.lock().missing.replace(old.version.clone()).is_none() {
+        inode.active().served.lock().missing = Some(old.version.clone());
+        if !has_failed_before {
             self.meta.expire_lost_version(inode);
         }
         gone()
