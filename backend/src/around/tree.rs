@@ -104,6 +104,10 @@ impl<P: Around> OpenFile for Decorated<dyn OpenFile, P> {
         self.policy.around(Request::Sync, || self.inner.close()).await
     }
 
+    fn opened_node(&self) -> Option<&Node> {
+        self.inner.opened_node()
+    }
+
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         self.inner.descriptor()
     }

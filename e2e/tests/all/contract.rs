@@ -76,7 +76,8 @@ fn a_file_that_was_replaced_after_its_lookup_agrees_with_its_size() {
             let name = move |at: usize| format!("{n}-{at}");
             let there = outside.path.clone();
             let there = within(TIMEOUT, move || {
-                (0..sizes.len()).for_each(|at| replace(&there.join(name(at)), &vec![b'o'; sizes[at].0]));
+                // A reader could find its old content in another file with the same bytes.
+                (0..sizes.len()).for_each(|at| replace(&there.join(name(at)), &vec![(n * 16 + at) as u8; sizes[at].0]));
                 there
             });
             let reader = source.mount(&[options, "prefetch=off"]);

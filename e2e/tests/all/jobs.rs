@@ -117,7 +117,7 @@ fn a_few_visits_list_little_and_no_large_directory() -> Result<()> {
         make_flat(&top.join("mixed/large"), 12_000, 0)
     })?;
     // Without requests for subtrees, each prefetch costs a request.
-    let mount = store.mount("consistency=strict")?;
+    let mount = store.mount("rw")?;
     store.read(&mount, &["mixed/a/f".into(), "mixed/b/f".into()])?;
     wait_for("the prefetch to reach its limit", TIMEOUT, || Ok(store.s3.stats().list >= 8))?;
     store.read(&mount, &[100, 200, 290].map(|n| format!("wide/{n:03}/f")))?;

@@ -279,8 +279,21 @@ pub fn write_notification(fd: impl AsFd, message: &[u8]) -> io::Result<()> {
     // SAFETY: the kernel only reads these addresses, and reports one that is not mapped.
     match nix::errno::Errno::result(unsafe { libc::writev(fd.as_fd().as_raw_fd(), parts.as_ptr(), 2) }) {
         Err(nix::errno::Errno::EFAULT) if faults => Ok(()),
+        // Recent kernels answer so after an unmount.
+        Err(nix::errno::Errno::EINVAL) if has_ended(&fd)? => Err(nix::errno::Errno::ENODEV.into()),
         written => Ok(written.map(drop)?),
     }
+}
+
+/// Returns whether the connection `fd` has been unmounted or aborted.
+///
+/// # Errors
+/// Returns the error of poll(2).
+pub fn has_ended(fd: impl AsFd) -> io::Result<bool> {
+    // Poll without waiting, because every FUSE request would wake a waiting process.
+    let mut fds = [PollFd::new(fd.as_fd(), PollFlags::empty())];
+    poll(&mut fds, PollTimeout::ZERO)?;
+    Ok(fds[0].revents().is_some_and(|e| e.contains(PollFlags::POLLERR)))
 }
 
 /// Returns whether the kernel waits for a reply to the request `unique` on the connection `fd`.

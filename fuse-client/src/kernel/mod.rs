@@ -43,7 +43,7 @@ pub mod types;
 pub use adopt::{Predecessor, adopt};
 pub(crate) use block::mount_erofs;
 pub use block::pin_mount_namespace;
-pub use conn::write_notification;
+pub use conn::{has_ended, write_notification};
 pub use duplicates::{DuplicateRequestCache, ResendCounters};
 pub use features::KernelFeatures;
 pub use init::{INIT_RECORD_FORMAT, InitRecord};

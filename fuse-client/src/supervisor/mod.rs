@@ -44,7 +44,6 @@ use efc_source::program;
 use efc_source::spec::MountSpec;
 use efc_vfs::SourceItem;
 use manager::{Manager, SupervisorState};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 use nix::sys::signalfd::SignalFd;
 use restarts::{EARLY_EXITS_MAX, PAUSE, PAUSE_MAX, RestartBackoff, UPTIME_MIN};
@@ -547,10 +546,7 @@ fn can_resume(kept: &KeptItems) -> bool {
 /// Returns whether the mount has been unmounted or aborted.
 fn is_closed(kept: &KeptItems) -> Result<bool> {
     let Some((_, Some(connection))) = kept.get(&Item::Connection) else { return Ok(true) };
-    // Poll without waiting, because every FUSE request would wake a waiting process.
-    let mut fds = [PollFd::new(connection.as_fd(), PollFlags::empty())];
-    poll(&mut fds, PollTimeout::ZERO).map_err(std::io::Error::from)?;
-    Ok(fds[0].revents().is_some_and(|e| e.contains(PollFlags::POLLERR)))
+    Ok(crate::kernel::has_ended(connection)?)
 }
 
 /// Sends the history and all kept items over a new channel. `relay` is the socket for kernel

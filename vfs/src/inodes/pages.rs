@@ -106,6 +106,7 @@ struct PageWrite {
 struct Truncation {
     /// The thread that has asked for it, or 0 if that is unknown.
     thread: u32,
+    size: u64,
     /// When it was answered. The kernel lowers its size when that thread next runs.
     ended: Option<Instant>,
 }
@@ -196,7 +197,11 @@ impl PageState {
 impl PageState {
     /// Registers a READ until [`PageState::end_read`]. `page_bytes` is the kernel's page size.
     pub fn begin_read(&mut self, range: Range<u64>, page_bytes: u64, thread: u32) {
-        let meets_truncation = self.truncation.is_some_and(|truncation| thread == 0 || truncation.thread != thread);
+        let meets_truncation = self.truncation.is_some_and(|truncation| match thread {
+            // Only a kernel that still has the old size asks for a page past the new end.
+            0 => truncation.ended.is_none() || range.end > truncation.size.next_multiple_of(page_bytes),
+            _ => thread != truncation.thread,
+        });
         // Only read-ahead asks for several pages at once.
         let is_last_attempt = range.end - range.start <= page_bytes && overlaps(&range, &self.incomplete);
         let is_repetition = is_last_attempt && self.expects_repetition() && overlaps(&range, &self.refused);
@@ -466,8 +471,8 @@ impl PageState {
     }
 
     /// Records that `thread` begins to shorten the file, until [`PageState::end_truncation`].
-    pub fn begin_truncation(&mut self, thread: u32) {
-        self.truncation = Some(Truncation { thread, ended: None });
+    pub fn begin_truncation(&mut self, thread: u32, size: u64) {
+        self.truncation = Some(Truncation { thread, size, ended: None });
         for read in &mut self.reads {
             read.meets_truncation = true;
         }
@@ -556,7 +561,7 @@ mod tests {
     async fn a_short_reply_waits_for_a_truncation_and_holds_the_next_write() {
         let mut pages = PageState::default();
         pages.begin_read(0..8 * PAGE, PAGE, 1);
-        pages.begin_truncation(2);
+        pages.begin_truncation(2, SIZE);
         assert_eq!(pages.truncation_delay(&(0..8 * PAGE), 100 * PAGE), Duration::MAX);
         pages.end_truncation();
         assert_eq!(pages.truncation_delay(&(0..8 * PAGE), SIZE), REPETITION_TIME);

@@ -26,7 +26,7 @@ FAULTS = [
     ("the size of a log goes back", "inodes/change.rs",
      "return Update::Superseded;", ""),
     ("zeros after a truncation on the reader's own mount", "ops/names/set_attr.rs",
-     "change.size.map(|_| self.kernel.begin_truncation(inode, thread));", "();", "whole_version"),
+     "change.size.map(|size| self.kernel.begin_truncation(inode, thread, size));", "();", "whole_version"),
     ("a read-only mount is stale by default", "config.rs",
      "Config { consistency: Consistency::Strict(self.consistency.ttl()), outlasts_masters: true, ..self }", "self",
      "whole_version"),

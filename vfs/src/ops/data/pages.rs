@@ -484,9 +484,9 @@ impl KernelView {
     }
 
     /// Makes short READs wait for the truncation that `thread` begins, until the result is dropped.
-    pub(crate) fn begin_truncation(&self, inode: &Inode, thread: u32) -> RunningTruncation<'_> {
+    pub(crate) fn begin_truncation(&self, inode: &Inode, thread: u32, size: u64) -> RunningTruncation<'_> {
         let active = inode.active();
-        active.pages.lock().begin_truncation(thread);
+        active.pages.lock().begin_truncation(thread, size);
         RunningTruncation { kernel: self, active }
     }
 

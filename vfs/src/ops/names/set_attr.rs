@@ -67,7 +67,7 @@ impl Edits {
         };
         let tree = request.begin(&self.handover, None)?;
         // The kernel may know a larger size than the inode, so any new size can be a shorter one.
-        let _truncation = change.size.map(|_| self.kernel.begin_truncation(inode, thread));
+        let _truncation = change.size.map(|size| self.kernel.begin_truncation(inode, thread, size));
         let guard = inode.begin_change();
         let may_defer = !guards.is_uncached() && !request.is_in_doubt();
         let proposal = Proposal::SetAttr { inode, change: &change, has_writer: self.files.has_writer(inode.id) };
