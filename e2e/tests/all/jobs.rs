@@ -116,14 +116,15 @@ fn a_few_visits_list_little_and_no_large_directory() -> Result<()> {
         small.into_iter().try_for_each(|path| write(&top.join(path), 1))?;
         make_flat(&top.join("mixed/large"), 12_000, 0)
     })?;
-    // Without requests for subtrees, each prefetch costs a request.
+    // A read-write mount asks for no subtrees, so each prefetch costs a request.
     let mount = store.mount("rw")?;
     store.read(&mount, &["mixed/a/f".into(), "mixed/b/f".into()])?;
     wait_for("the prefetch to reach its limit", TIMEOUT, || Ok(store.s3.stats().list >= 8))?;
     store.read(&mount, &[100, 200, 290].map(|n| format!("wide/{n:03}/f")))?;
     wait_for("the credit to be spent", TIMEOUT, || Ok(listed_ahead(&mount, "fetched")? >= 50))?;
     let (fetched, used) = (listed_ahead(&mount, "fetched")?, listed_ahead(&mount, "used")?);
-    mount.finish(&[])?;
+    // This store can only be read.
+    mount.finish(&["origin request failed"])?;
     // There were 8 visits. The large directory takes 4 requests, and would take 12 as a whole.
     let requests = store.cluster.metric("efc_origin_requests_total", "list")?;
     ensure!(used == 0 && fetched <= 65 && requests <= 77.0, "{used} of {fetched} were used, {requests} requests");

@@ -86,6 +86,12 @@ impl Caller {
             "FinishOrder" => row!(() => Client Tenant Worker),
             "UpdateJob" => row!(Job { state: State::Failed.into(), ..victim.job.clone() } => Admin),
             "Hint" => row!(() => Admin Master Client),
+            "TellChanges" => {
+                row!(ChangedPaths { origin: vec![7; 16].into(), paths: vec!["f".into()] } => Admin Client)
+            }
+            "WatchChanges" => {
+                row!(WatchChangesRequest { origin: vec![7; 16].into(), ..Default::default() } => Admin Client)
+            }
             "UseVolumes" => row!(() => Admin Client Tenant),
             "Page" => row!(() => Admin Master ReadOnly),
             "AddMaster" => row!(() => Admin Master),
