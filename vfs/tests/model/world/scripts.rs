@@ -164,7 +164,17 @@ fn a_late_renewal_does_not_bring_a_removed_name_back() {
         create(writer, FILE).await;
         reader.stat(FILE).await.expect("stat");
         sleep(TTL * 2).await;
-        reader.stall_after_lookup(FILE, async { writer.remove(FILE, false).await.expect("remove") }).await;
+        // A recall waits a second for the renewals before it.
+        let renewed = tokio::sync::Notify::new();
+        let stall = async {
+            renewed.notify_one();
+            sleep(Duration::from_millis(900)).await;
+        };
+        let removal = async {
+            renewed.notified().await;
+            writer.remove(FILE, false).await.expect("remove");
+        };
+        tokio::join!(reader.stall_after_lookup(FILE, stall), removal);
         reader.stat(FILE).await.expect_err("the file is gone");
     });
 }
