@@ -72,6 +72,7 @@ pub(crate) enum Up {
 
 /// A message from a master to a client.
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "most messages are notices")]
 pub(crate) enum Down {
     Opened {
         incarnation: Incarnation,
