@@ -198,6 +198,9 @@ impl Inode {
             self.note_owner(&now.attr, &node.attr);
             state.set(now.with_identity(node.clone()), stamp);
         }
+        if node.attr.kind == FileKind::File && node.attr.size > now.attr.size {
+            state.active().pages.lock().grown();
+        }
         if moved { Update::NewVersion } else { Update::SameVersion }
     }
 

@@ -120,6 +120,8 @@ pub struct PageEpoch(u32);
 #[derive(Debug, Default)]
 pub struct PageState {
     size: KernelSize,
+    /// Whether another client has made the file longer since the kernel's size was last raised.
+    may_be_too_small: bool,
     /// Covers all incomplete pages, and may cover others.
     incomplete: Range<u64>,
     /// Whether the kernel has cached no data since its pages were last invalidated.
@@ -160,6 +162,16 @@ impl PageState {
         // A reply with the old attributes may be on its way, and would overtake a READ too.
         self.size = KernelSize::Overtaken;
         self.advance_epoch();
+    }
+
+    /// Records that another client has made the file longer.
+    pub(super) fn grown(&mut self) {
+        self.may_be_too_small = true;
+    }
+
+    /// Returns whether the kernel may have discarded every reply that had the larger size.
+    pub fn may_be_too_small(&self) -> bool {
+        self.may_be_too_small
     }
 
     /// Records that the reply to a truncation sets the kernel's size, which nothing can overtake.
@@ -410,6 +422,7 @@ impl PageState {
     /// after a later invalidation has passed.
     pub fn begin_raise(&mut self, last_byte: Range<u64>) {
         self.running_raises += 1;
+        self.may_be_too_small = false;
         self.left_incomplete(last_byte);
         self.overtake();
     }

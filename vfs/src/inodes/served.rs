@@ -215,6 +215,9 @@ impl Namespace {
         }
         // Replies about the former file may still be on their way.
         state.active().changes.lock().ended.raise();
+        if node.attr.size > state.content().attr.size {
+            state.active().pages.lock().grown();
+        }
         let stamp = state.stamp().expired();
         state.set(node, stamp);
         inode.flags.fetch_and(!(STALE | LOST), AcqRel);

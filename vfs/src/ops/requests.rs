@@ -13,7 +13,7 @@ use super::leases::freshness::RequestGuards;
 use super::names::change::NameInDir;
 use super::names::reserved::is_out_of_reach;
 use super::readdir::OpenDir;
-use crate::inodes::ROOT_ID;
+use crate::inodes::{Inode, ROOT_ID};
 use crate::pending::{Ahead, Lane};
 use crate::read::ReadTarget;
 use crate::read::activity::ReadCall;
@@ -32,6 +32,7 @@ use efc_common::user::Actor;
 use efc_common::{Error, Kind};
 use std::ops::Range;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -131,14 +132,12 @@ impl Vfs {
     /// [`Kind::Stale`] then asks for a new lookup.
     pub fn getattr_by(&self, by: &Caller, node: u64) -> Answer<AttrOut> {
         let s = &self.shared;
-        let Some(inode) = s.namespace.get(node).filter(|inode| s.meta.unread.is_in_doubt(inode)) else {
+        let is_in_doubt = |inode: &Arc<Inode>| s.meta.unread.is_in_doubt(inode) || s.may_have_lost_name(inode);
+        if !s.namespace.get(node).is_some_and(|inode| is_in_doubt(&inode)) {
             return self.getattr(node);
-        };
+        }
         let thread = by.pid;
-        s.dispatch("getattr", inode.id, move |s, inode| async move {
-            s.check_before_open(&inode, thread).await?;
-            s.versions.getattr(&inode).await
-        })
+        s.dispatch("getattr", node, move |s, inode| async move { s.getattr_before_open(&inode, thread).await })
     }
 
     /// Changes attributes. `fh` is the handle if the call was made on an open file.

@@ -11,6 +11,8 @@ use efc_vfs::Config;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+const CLEANUP_TIME: Duration = Duration::from_secs(3);
+
 /// The state of a file, of an empty directory, or of a symbolic link whose target is `data`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Contents {
@@ -44,6 +46,15 @@ pub(crate) struct Observer {
     pub(crate) cut_off_until: Duration,
     /// Until when its lookups may bypass the leases, after a takeover.
     pub(crate) resumes_until: Duration,
+}
+
+impl Observer {
+    /// Returns whether the mount may still be cleaning up after its last session at this `time`.
+    /// That waits for the replies that the origin holds back.
+    pub(crate) fn may_lack_session(&self, time: Duration) -> bool {
+        let until = self.resumes_until.max(self.cut_off_until);
+        !until.is_zero() && time < until + CLEANUP_TIME
+    }
 }
 
 #[derive(Default)]

@@ -89,7 +89,11 @@ impl<'a> Load<'a> {
     /// Records the answer to a call that began at `begun`.
     pub(crate) fn note(&mut self, begun: Duration, seen: Seen) {
         // On a read-only mount, an open file may stay the version that it was.
-        let follows = self.is_read_write() && self.allowed(self.opened).is_one_file();
+        let since_open = self.allowed(self.opened);
+        // So may one whose changes nobody has reported, as long as the kernel has its pages.
+        let follows = self.is_read_write() && since_open.is_one_file() && !since_open.has_unnotified_change;
+        // Like Linux's NFS client, a mount without a session misses what others have not flushed.
+        let follows = follows && !self.history.borrow().mounts[self.mount].may_lack_session(begun);
         let allowed = self.allowed(if follows { begun } else { self.opened });
         self.answers.push((seen, allowed.contents().cloned().collect()));
     }
@@ -98,6 +102,15 @@ impl<'a> Load<'a> {
     pub(crate) fn may_fail(&self) -> bool {
         let allowed = self.allowed(self.opened);
         allowed.may_be_absent || !allowed.is_settled()
+    }
+
+    /// Returns the answers that must fit one file. No notification can lower the kernel's size, so
+    /// a read-write mount may tell that of a longer file which this one has just replaced. The
+    /// program then meets the end early, as after a truncation.
+    fn binding(&self) -> impl Iterator<Item = &Seen> {
+        let all = self.answers.iter().map(|(seen, _)| seen);
+        let has_met_end = self.is_read_write() && all.clone().any(|seen| matches!(seen, Seen::End(_)));
+        all.filter(move |seen| !(has_met_end && matches!(seen, Seen::Size(_))))
     }
 
     /// Names the rule that the answers break. `was_edited` says that a change in place overlapped.
@@ -111,7 +124,7 @@ impl<'a> Load<'a> {
         // An early answer also counts for a later file that would have given the same one.
         let all = self.versions();
         let mut versions = all.clone();
-        versions.retain(|version| self.answers.iter().all(|(seen, _)| seen.fits(&versions_of(version.file, &all))));
+        versions.retain(|version| self.binding().all(|seen| seen.fits(&versions_of(version.file, &all))));
         if versions.is_empty() {
             return Err("a mix of two files");
         }
@@ -121,8 +134,7 @@ impl<'a> Load<'a> {
         if self.is_read_write() && (was_edited || is_unnotified) || is_unnotified && has_grown {
             return Ok(());
         }
-        let (bytes, sizes): (Vec<_>, Vec<_>) =
-            self.answers.iter().map(|(seen, _)| seen).partition(|seen| matches!(seen, Seen::Bytes(..)));
+        let (bytes, sizes): (Vec<_>, Vec<_>) = self.binding().partition(|seen| matches!(seen, Seen::Bytes(..)));
         let whole = Vec::from_iter(versions.iter().filter(|version| bytes.iter().all(|seen| seen.fits(&[version]))));
         if whole.is_empty() {
             return Err("a mix of two versions");

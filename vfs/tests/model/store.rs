@@ -26,6 +26,8 @@ pub(crate) struct StoredFile {
     pub(crate) data: Bytes,
     pub(crate) metadata: Metadata,
     pub(crate) changed: Time,
+    /// When its data has last changed.
+    written: Time,
 }
 
 /// A bucket or a NAS. The key of a directory ends with a slash. A locator is the key in a bucket.
@@ -63,14 +65,19 @@ impl Store {
     pub(crate) fn put(&mut self, key: &Bytes, data: Bytes, metadata: Metadata) -> Result<Node> {
         self.keys.insert(key.clone(), self.files.len());
         self.published.push((key.clone(), self.files.len()));
-        self.files.push(StoredFile { data, metadata, changed: Time::now() });
+        self.files.push(StoredFile { data, metadata, changed: Time::now(), written: Time::now() });
         self.node(key)
     }
 
     /// Changes a file in place.
     pub(crate) fn change(&mut self, number: usize, change: impl FnOnce(&mut StoredFile)) -> Node {
-        change(&mut self.files[number]);
-        self.files[number].changed = Time::now();
+        let file = &mut self.files[number];
+        let before = file.data.clone();
+        change(file);
+        file.changed = Time::now();
+        if file.data != before {
+            file.written = file.changed;
+        }
         self.nas_node(number)
     }
 
@@ -99,14 +106,15 @@ impl Store {
     }
 
     pub(crate) fn nas_node(&self, number: usize) -> Node {
-        let StoredFile { data, metadata, changed } = &self.files[number];
+        let StoredFile { data, metadata, changed, written } = &self.files[number];
         let is_link = metadata.mode.is_some_and(|mode| mode & libc::S_IFMT == libc::S_IFLNK);
         let attr = Attr {
             kind: if is_link { FileKind::Symlink } else { FileKind::File },
             mode: metadata.mode.map(|mode| mode & 0o7777),
             fileid: number as u64,
             nlink: self.keys.values().filter(|other| **other == number).count() as u32,
-            ..Attr::object(data.len() as u64, *changed)
+            ctime: *changed,
+            ..Attr::object(data.len() as u64, *written)
         };
         let version = format!("{number}:{}.{}", changed.secs, changed.nanos).into();
         Node { locator: number.to_string().into(), version, attr }

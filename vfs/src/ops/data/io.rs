@@ -112,6 +112,9 @@ impl FileIo {
                 newer => break newer.map_err(|_| lost),
             }
         };
+        if opened.is_ok() && how.reads() && self.kernel.lacks_growth(inode) {
+            self.kernel.push_size(inode).await;
+        }
         opened.map_err(|e| match e.kind() {
             Kind::NotFound if self.writes.quirks.identifies_by_key => {
                 Error::new(Kind::Stale, "the file was removed since it was looked up").caused_by(e)
@@ -169,7 +172,11 @@ impl FileIo {
         // another handle's RELEASE may remove that name while the origin opens the file.
         let had_hidden_name = self.files.hidden_names(inode.id) > 0;
         let checked = inode.current();
+        let stamp = guards.freshness.stamp();
+        let was_open = self.files.is_open(inode.id);
         let file = self.open_at_origin(inode, &checked.locator, how).await?;
+        // A shared file has the attributes of its first open.
+        let found = file.opened_node().filter(|_| !was_open).cloned();
 
         // Another request may be giving the inode a newer file. `file` would then be the wrong one.
         // The lock stays until the handle is registered, after which the inode keeps its file.
@@ -177,6 +184,9 @@ impl FileIo {
         let _not_rebinding = active.following.lock().await;
         if !inode.change_since(&checked).is_same_file() {
             return gone();
+        }
+        if let Some(found) = found {
+            self.meta.notice_rewrite(inode, &found, stamp).await;
         }
 
         if !self.files.is_open(inode.id) {

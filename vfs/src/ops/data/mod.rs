@@ -9,7 +9,7 @@ mod moved;
 pub(crate) mod open;
 pub(super) mod pages;
 pub(super) mod passthrough;
-mod proof;
+pub(super) mod proof;
 mod reader_locks;
 pub(super) mod reads;
 pub(super) mod set_id;

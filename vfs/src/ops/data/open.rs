@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
+use tokio::time::Instant;
 
 /// How a file is opened, and by whom.
 #[derive(Debug, Clone, Copy)]
@@ -129,6 +130,8 @@ struct OpenNode {
     /// How the masters know the file at this locator, once a lock on it has been asked for.
     lock_file: Option<(Bytes, LockFile)>,
     trail: Trail,
+    /// When a handle was last opened although the file had been read before.
+    reopened: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -160,7 +163,11 @@ impl Tables {
             kept: false,
             lock_file: None,
             trail: Trail::default(),
+            reopened: None,
         });
+        if handle.inode.was_read() {
+            node.reopened = Some(Instant::now());
+        }
         node.handles += 1;
         node.uses_pages |= !handle.opening.direct;
         node.writers += u32::from(write);
@@ -422,6 +429,11 @@ impl OpenFiles {
     /// Returns whether the inode is open, and reads may be served from the page cache.
     pub(crate) fn uses_pages(&self, node: u64) -> bool {
         self.tables.lock().nodes.get(&node).is_some_and(|n| n.uses_pages)
+    }
+
+    /// Returns whether a handle that was opened after `time` may have got data from before it.
+    pub(crate) fn was_reopened_since(&self, node: u64, time: Instant) -> bool {
+        self.tables.lock().nodes.get(&node).is_some_and(|n| n.reopened > Some(time))
     }
 
     /// Returns whether the inode has an open handle.

@@ -407,9 +407,13 @@ impl KernelView {
     /// Returns whether an invalidation could make the kernel discard the size in a reply. It would
     /// then use the old size for reads, mappings and `SEEK_END`.
     pub(crate) fn may_lose_size(&self, inode: &Inode) -> bool {
-        self.leasing.strict.is_some()
-            && self.files.is_open(inode.id)
-            && (inode.has_stale_pages() || self.leasing.is_contended(inode))
+        let is_recalled = self.leasing.strict.is_some() && inode.has_stale_pages();
+        self.files.is_open(inode.id) && (is_recalled || self.lacks_growth(inode) || self.leasing.is_contended(inode))
+    }
+
+    /// Returns whether the kernel may not know that another client has made the file longer.
+    pub(crate) fn lacks_growth(&self, inode: &Inode) -> bool {
+        inode.active_if_any().is_some_and(|active| active.pages.lock().may_be_too_small())
     }
 
     /// Raises the kernel's size of a file to the current one, which no invalidation can undo.

@@ -67,7 +67,7 @@ enum Match {
 }
 
 /// Returns whether `head` could be the start of a log.
-fn is_text(head: &[u8]) -> bool {
+pub(crate) fn is_text(head: &[u8]) -> bool {
     const ESCAPE: u8 = 0x1b;
     let is_plain = |byte: &u8| !byte.is_ascii_control() || byte.is_ascii_whitespace() || *byte == ESCAPE;
     head.contains(&b'\n') && head.iter().all(is_plain)

@@ -160,7 +160,9 @@ impl Reads {
             match self.read_stored(call, inode, range.clone()).await {
                 // A removal has overtaken this read, and has preserved the content.
                 Err(e) if is_gone(&e) && self.uncached(inode).is_some() => {}
-                Err(e) if e.is(Kind::Stale) && !inode.is_stale() => self.meta.refresh(inode, freshness).await?,
+                Err(e) if e.is(Kind::Stale) && !inode.is_stale() => {
+                    Box::pin(self.meta.follow_change(inode, freshness)).await?;
+                }
                 other => return other,
             }
         }

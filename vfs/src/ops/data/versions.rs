@@ -201,7 +201,12 @@ impl Versions {
                 None if old.attr.fileid != 0 && inode.was_read() => self.find_moved(inode, &old).await,
                 found => found,
             };
-            let Some(new) = found else { break };
+            let Some(new) = found else {
+                if is_strict {
+                    self.meta.expire_stale_inode(inode);
+                }
+                break;
+            };
             if inode.identity.compare(&*old, &new).has_moved {
                 self.meta.expire_stale_inode(inode);
                 // The workers have the served bytes under the former path.

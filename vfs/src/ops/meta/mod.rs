@@ -10,6 +10,7 @@ pub(super) mod listing_cache;
 pub(super) mod lookup;
 pub(super) mod peek;
 pub(super) mod replaced;
+pub(super) mod rewritten;
 pub(super) mod times;
 pub(super) mod unread;
 
@@ -134,8 +135,10 @@ impl Metadata {
         }
         if cacheable && let Some(leasing) = &self.leasing.strict {
             inode.set_name_verified(true);
-            // `target` indexes the inode by its lease key, which lets a recall find the inode.
-            drop(leasing.target(&self.namespace, &inode));
+            // `target` indexes an inode with a lease key of its own, so that a recall finds it.
+            if inode.dir.is_some() || node.attr.nlink > 1 {
+                drop(leasing.target(&self.namespace, &inode));
+            }
         }
         // If an inode stands for one version, any write makes the name refer to a new inode. The
         // name can then be cached only under a lease on the file.

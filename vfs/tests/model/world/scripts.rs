@@ -180,6 +180,32 @@ fn a_late_renewal_does_not_bring_a_removed_name_back() {
 }
 
 #[test]
+fn a_name_that_outlives_its_recall_opens_the_new_file() {
+    for is_nas in [NAS, BUCKET] {
+        play(is_nas, (Strict(TTL), false), async |_, writer, reader| {
+            create(writer, FILE).await;
+            let old = reader.open(FILE, libc::O_RDONLY).await.expect("open");
+            let before = reader.read(&old).await.expect("read");
+            sleep(TTL * 2).await;
+            let renewed = tokio::sync::Notify::new();
+            let stall = async {
+                renewed.notify_one();
+                sleep(Duration::from_secs(3)).await;
+            };
+            let change = async {
+                renewed.notified().await;
+                writer.remove(FILE, false).await.expect("remove");
+                create(writer, FILE).await;
+                append(writer, FILE).await;
+            };
+            tokio::join!(reader.stall_after_lookup(FILE, stall), change);
+            let new = reader.open(FILE, libc::O_RDONLY).await.expect("open");
+            assert!(reader.read(&new).await.expect("read").len() > before.len());
+        });
+    }
+}
+
+#[test]
 fn two_mounts_do_not_both_remove_a_directory_that_has_just_been_made_again() {
     simulate(0, async || {
         let config = || (Config { consistency: Strict(TTL), writeback: true, ..any_config(true, true) }, true);
