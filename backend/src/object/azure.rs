@@ -42,7 +42,10 @@ use std::time::Duration;
 /// The version of the API for unsigned requests. The signer names its own.
 const API_VERSION: &str = "2023-11-03";
 const COPY_SOURCE: &str = "x-ms-copy-source";
+pub(super) const COPY_STATUS: &str = "x-ms-copy-status";
 const COPY_POLL: Duration = Duration::from_millis(200);
+/// How many questions about a running copy may fail in a row. Azure refuses to start it again.
+const FAILED_POLLS_MAX: u32 = 300;
 const IS_FOLDER: &str = "hdi_isfolder";
 /// Stands for the ETag of a blob that marks a directory. No store's ETag has a space.
 pub(super) const FOLDER: &[u8] = b"a folder";
@@ -188,8 +191,32 @@ pub(super) fn parse_list(text: &str) -> Result<ListResponse> {
 /// The write interface of a container.
 pub(crate) struct Blobs(pub(crate) Arc<ObjectBackend>);
 
-fn block_id(upload: &UploadId, number: u32) -> String {
-    BASE64_STANDARD.encode(format!("{}{number:08}", upload.0.split(' ').next().unwrap_or_default()))
+/// What completing an upload must know about a block. Azure needs no ETags.
+struct Receipt {
+    bytes: u64,
+    /// The length of its id, if that is not the usual one.
+    id_bytes: Option<usize>,
+}
+
+impl Receipt {
+    fn encode(&self) -> Vec<u8> {
+        let id_bytes = self.id_bytes.map_or_else(String::new, |bytes| format!(" {bytes}"));
+        format!("{}{id_bytes}", self.bytes).into()
+    }
+
+    fn decode(text: &[u8]) -> Option<Receipt> {
+        let mut numbers = str::from_utf8(text).ok()?.split(' ');
+        Some(Receipt { bytes: numbers.next()?.parse().ok()?, id_bytes: numbers.next().and_then(|n| n.parse().ok()) })
+    }
+}
+
+/// Returns the id of a block. All ids of a blob must have one length, so that may be given.
+fn block_id(upload: &UploadId, number: u32, id_bytes: Option<usize>) -> String {
+    let mark = upload.0.split(' ').next().unwrap_or_default();
+    let Some(bytes) = id_bytes else { return BASE64_STANDARD.encode(format!("{mark}{number:08}")) };
+    // A blob has at most 50,000 blocks.
+    let id = (number as u16).to_be_bytes().into_iter().chain(mark.bytes().cycle());
+    BASE64_STANDARD.encode(Vec::from_iter(id.take(bytes)))
 }
 
 impl Blobs {
@@ -210,8 +237,9 @@ impl Blobs {
 
     /// Waits for a copy to end. Within one account, that is usually the case at once.
     async fn finish_copy(&self, target: &[u8], mut headers: HeaderMap) -> Result<HeaderMap> {
+        let mut failed_polls = 0;
         loop {
-            match headers.get("x-ms-copy-status").map(HeaderValue::as_bytes) {
+            match headers.get(COPY_STATUS).map(HeaderValue::as_bytes) {
                 Some(b"success") => return Ok(headers),
                 Some(b"pending") => tokio::time::sleep(COPY_POLL).await,
                 _ => {
@@ -221,8 +249,36 @@ impl Blobs {
                     ));
                 }
             }
-            headers = self.0.head_raw(target).await?;
+            match self.0.head_raw(target).await {
+                Ok(now) => {
+                    headers = now;
+                    failed_polls = 0;
+                }
+                Err(e) if e.retry() != Retry::Never && failed_polls < FAILED_POLLS_MAX => failed_polls += 1,
+                Err(e) => return Err(e),
+            }
         }
+    }
+
+    /// Returns the length of the ids of the blocks that another program has left under `key`.
+    async fn foreign_id_bytes(&self, key: &[u8]) -> Result<Option<usize>> {
+        let list = self.0.client.get(key, &[("comp", b"blocklist"), ("blocklisttype", b"all")]).await?;
+        let mut last = None;
+        each_element(&String::from_utf8_lossy(&list), |element| {
+            if let Element::End([.., name], id) = element
+                && name == "Name"
+            {
+                last = BASE64_STANDARD.decode(id.as_bytes()).ok().map(|id| id.len());
+            }
+            Ok(())
+        })?;
+        Ok(last.filter(|bytes| *bytes >= size_of::<u16>()))
+    }
+
+    async fn put_block(&self, key: &[u8], id: &str, body: Payload) -> (Result<()>, Payload) {
+        let query: &[(_, &[u8])] = &[("comp", b"block"), ("blockid", id.as_bytes())];
+        let call = StoreRequest { query, body, ..StoreRequest::new(Method::PUT, key) };
+        (self.0.client.change(&call).await.map(drop), call.body)
     }
 }
 
@@ -275,12 +331,16 @@ impl Objects for Blobs {
     }
 
     async fn part(&self, locator: &Bytes, upload: &UploadId, number: u32, body: Payload) -> Result<UploadedPart> {
-        let id = block_id(upload, number);
-        let query: &[(_, &[u8])] = &[("comp", b"block"), ("blockid", id.as_bytes())];
-        let call = StoreRequest { query, body, ..StoreRequest::new(Method::PUT, key_of(locator)?) };
-        self.0.client.change(&call).await?;
-        // `complete` needs the sizes, and no ETags.
-        Ok(UploadedPart { number, etag: call.body.bytes().to_string().into() })
+        let key = key_of(locator)?;
+        let mut receipt = Receipt { bytes: body.bytes(), id_bytes: None };
+        let (mut sent, body) = self.put_block(key, &block_id(upload, number, None), body).await;
+        if sent.as_ref().is_err_and(|e| e.context("code") == Some("InvalidBlobOrBlock"))
+            && let Some(id_bytes) = self.foreign_id_bytes(key).await?
+        {
+            receipt.id_bytes = Some(id_bytes);
+            (sent, _) = self.put_block(key, &block_id(upload, number, receipt.id_bytes), body).await;
+        }
+        sent.map(|()| UploadedPart { number, etag: receipt.encode() })
     }
 
     /// Azure's own call needs a second authorization for the source, so the bytes pass through
@@ -307,9 +367,13 @@ impl Objects for Blobs {
         let foreign = || Error::new(Kind::Invalid, "the upload was not begun at this store");
         let metadata =
             upload.0.split_once(' ').and_then(|(_, json)| serde_json::from_str(json).ok()).ok_or_else(foreign)?;
-        let size = parts.iter().map(|part| str::from_utf8(&part.etag).ok()?.parse::<u64>().ok()).sum::<Option<u64>>();
-        let blocks =
-            String::from_iter(parts.iter().map(|part| format!("<Latest>{}</Latest>", block_id(upload, part.number))));
+        let mut size = 0;
+        let mut blocks = String::new();
+        for part in parts {
+            let receipt = Receipt::decode(&part.etag).ok_or_else(foreign)?;
+            size += receipt.bytes;
+            blocks += &format!("<Latest>{}</Latest>", block_id(upload, part.number, receipt.id_bytes));
+        }
         let call = StoreRequest {
             query: &[("comp", b"blocklist")],
             headers: self.headers(locator, &metadata, condition)?,
@@ -319,7 +383,7 @@ impl Objects for Blobs {
             ..StoreRequest::new(Method::PUT, key_of(locator)?)
         };
         let answer = self.0.client.change(&call).await.map_err(|e| map_condition_error(e, condition))?;
-        self.0.written(locator, &answer, None, size.ok_or_else(foreign)?).await
+        self.0.written(locator, &answer, None, size).await
     }
 
     async fn abort(&self, _: &Bytes, _: &UploadId) -> Result<()> {
