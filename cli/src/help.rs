@@ -15,6 +15,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
             ("umount", "efc umount /mnt"),
             ("stats", "efc stats /mnt --watch 2"),
             ("dirty", "efc dirty /mnt"),
+            ("conflicts", "efc conflicts /mnt/results"),
             ("flush", "efc flush"),
             ("refresh", "efc refresh /mnt/images/new"),
             ("set", "efc set /mnt readahead=128MiB"),

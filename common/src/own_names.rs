@@ -35,6 +35,12 @@ pub fn is_sync_draft(name: &[u8]) -> bool {
     name.strip_prefix(SYNC_PREFIX.as_bytes()).is_some_and(|id| id.len() == 16 && id.iter().all(u8::is_ascii_hexdigit))
 }
 
+/// Returns the name from which the conflict file `name` was made, which may have been shortened.
+pub fn original_of_conflict(name: &[u8]) -> Option<&[u8]> {
+    let position = |mark: &[u8]| name.windows(mark.len()).position(|bytes| bytes == mark);
+    position(b".efc-conflict-").or_else(|| position(b".efc-unordered-")).map(|end| &name[..end])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,5 +1,6 @@
 //! Defines and dispatches the `efc` subcommands that create and manage mounts.
 
+mod conflicts;
 pub mod dirty;
 mod flush;
 pub mod mount;
@@ -37,6 +38,12 @@ pub enum MountCommand {
             file to the version in the source.\n\nExamples:\n  efc dirty /mnt\n  efc dirty /mnt --discard \
             results/broken.bin")]
     Dirty(DirtyArgs),
+    /// List the files that hold a second version after two writers collided
+    #[command(
+        after_help = "This walks the directory. Compare each file with the one whose name it has lost, and then \
+            remove it or rename it.\n\nExample: efc conflicts /mnt/results"
+    )]
+    Conflicts(ConflictsArgs),
     /// Wait until all mounts on this host have uploaded their closed files
     #[command(after_help = "This includes mounts that are already unmounted. The unit efc-flush.service runs it when \
             the host shuts down. For one mount, use `sync MOUNTPOINT`.\n\nExample: efc flush")]
@@ -102,6 +109,7 @@ impl MountCommand {
             MountCommand::Umount(a) => mount::umount(&a.mountpoint, a.lazy, a.force),
             MountCommand::Stats(a) => stats::stats(&a),
             MountCommand::Dirty(a) => dirty::dirty(&a),
+            MountCommand::Conflicts(a) => conflicts::conflicts(&a),
             MountCommand::Flush => flush::flush(),
             MountCommand::Refresh(a) => refresh::refresh(&a),
             MountCommand::Set(a) => set::set(&a),
@@ -273,6 +281,16 @@ pub struct DirtyArgs {
     /// Discard the changes to this file (path relative to the mountpoint)
     #[arg(long, value_name = "PATH")]
     discard: Option<String>,
+}
+
+/// Arguments of `efc conflicts`.
+#[derive(Debug, Args)]
+pub struct ConflictsArgs {
+    /// A directory in a mount
+    #[arg(value_parser = path_of_mount())]
+    path: PathBuf,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// Parses the path of a mount, and explains why a URL cannot stand for it.
