@@ -204,15 +204,17 @@ impl Metadata {
 
     /// Removes metadata that describes the previous content.
     ///
-    /// Checksums are always removed. `is_new` means that the content was replaced entirely, in
-    /// which case the content encoding and the encryption keys are removed too.
+    /// Checksums and a storage class that cannot be read are always removed. `is_new` means that
+    /// the content was replaced entirely, so the content encoding and the encryption keys go too.
     pub fn forget_content(&mut self, is_new: bool) {
         const SUMS: [&str; 8] = ["md5", "sha1", "sha256", "sha512", "crc32", "crc64", "chksum", "checksum"];
         // The key prefixes used by S3 and OSS client-side encryption.
         const ENVELOPES: [&str; 2] = ["x-amz-", "client-side-encryption-"];
+        const ARCHIVES: [&str; 5] = ["GLACIER", "DEEP_ARCHIVE", "Archive", "ColdArchive", "DeepColdArchive"];
         if self.is_described {
             return;
         }
+        self.headers.retain(|name, value| !(name.ends_with("-storage-class") && ARCHIVES.contains(&value.as_str())));
         self.other.retain(|name, _| {
             let letters: String = name.chars().filter(char::is_ascii_alphanumeric).collect();
             // s3cmd keeps an MD5 among other attributes.
@@ -449,6 +451,16 @@ pub fn body_bytes(body: &[Bytes]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_content_leaves_an_archive_and_keeps_any_other_class() {
+        for (class, is_kept) in [("GLACIER", false), ("ColdArchive", false), ("GLACIER_IR", true), ("IA", true)] {
+            let mut m =
+                Metadata { headers: [("x-amz-storage-class".into(), class.into())].into(), ..Metadata::default() };
+            m.forget_content(false);
+            assert_eq!(!m.headers.is_empty(), is_kept, "{class}");
+        }
+    }
 
     #[test]
     fn forget_content_removes_metadata_about_the_old_content() {

@@ -121,6 +121,8 @@ pub const TABLE: &[Metric] = &[
     m("efc_gateway_requests_total", Series::Counter, "protocol,status", "requests that a gateway has answered"),
     m("efc_transfers_total", Series::Counter, "", "files that a worker has copied for `efc sync`"),
     m("efc_replicated_writes_total", Series::Counter, "outcome", "calls that waited for the `replicas` or the `store`"),
+    m("efc_conflict_files_total", Series::Counter, "", "conflict files that the mount has stored (`efc conflicts`)"),
+    m("efc_failed_saves_total", Series::Counter, "", "unfinished files that the mount has kept out of a bucket"),
     m("efc_peer_errors_total", Series::Counter, "kind", "data-plane calls that failed, by error kind"),
     m("efc_budget_used_bytes", Series::Gauge, "budget", "bytes currently reserved, by budget"),
     m("efc_budget_total_bytes", Series::Gauge, "budget", "size of each budget in bytes"),

@@ -113,6 +113,8 @@ topology:
         priorityClassName: system-node-critical
         # Gives the client time to flush recently written files to the origin.
         terminationGracePeriodSeconds: 150
+        # The client must see a job's processes to tell a killed save from a finished one.
+        hostPID: true
         containers:
           - name: client
             image: efc.io/efc:1.0.0

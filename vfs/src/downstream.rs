@@ -96,12 +96,12 @@ pub struct Closing {
     pub thread: u32,
     /// The file's inode number.
     pub ino: u64,
-    /// The process that has opened the file.
+    /// Its size.
+    pub bytes: u64,
+    /// The process that has opened it.
     pub opener: u32,
-    /// The processes that have written to it.
-    pub writers: Vec<u32>,
-    /// How long ago it was opened, if that is known.
-    pub age: Option<Duration>,
+    /// How long ago it was opened, if nobody has written it since. It may be meant for a child.
+    pub unwritten_for: Option<Duration>,
 }
 
 /// Who still has a descriptor for writing a file after a close.
@@ -111,7 +111,7 @@ pub enum Holders {
     Nobody,
     /// The closing process has a duplicate.
     Closer,
-    /// Another process has one.
+    /// Another process has one, and may yet write or pass it on.
     Others,
     /// The processes cannot be seen.
     Unknown,

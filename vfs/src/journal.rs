@@ -382,7 +382,9 @@ pub fn apply_write(file: &mut state::DirtyFile, range: &Range<u64>, time: Time) 
     file.changed = time;
     file.data_dirty = true;
     file.size = file.size.max(range.end);
-    file.extents.extend([range.start, range.end]);
+    if !range.is_empty() {
+        file.extents.extend([range.start, range.end]);
+    }
 }
 
 fn corrupt(what: &'static str) -> Error {

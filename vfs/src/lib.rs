@@ -19,6 +19,7 @@
 mod attr;
 mod attribute_cache;
 mod config;
+mod content_kind;
 mod downstream;
 mod erofs;
 mod errors;

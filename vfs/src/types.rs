@@ -114,7 +114,7 @@ pub struct ReadAt {
 }
 
 /// The parameters of a write.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WriteAt {
     /// The offset of the first byte.
     pub offset: u64,
@@ -126,6 +126,8 @@ pub struct WriteAt {
     pub appends: bool,
     /// Whether the file has `O_SYNC`, `O_DSYNC` or `O_DIRECT`, so that a NAS must get the data now.
     pub is_sync: bool,
+    /// The id with which the writer's process will close the file. Only direct writes have it.
+    pub lock_owner: Option<u64>,
 }
 
 /// Receives one page of a directory's entries, which begin with `.` and `..`.

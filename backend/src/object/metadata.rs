@@ -172,6 +172,10 @@ pub(crate) fn read(dialect: Dialect, headers: &HeaderMap) -> Metadata {
                 .insert(if dialect == Dialect::Azure { name.replacen("efc_", "efc-", 1) } else { name.into() }, value);
         }
     }
+    // Azure shows a copy's metadata before its bytes. The mark would say that the copy is done.
+    if headers.get(super::azure::COPY_STATUS).is_some_and(|status| status != "success") {
+        m.other.remove(crate::objects::MARK);
+    }
     m
 }
 

@@ -164,10 +164,12 @@ impl ObjectBackend {
         let complete = |headers: Headers| self.complete_raw(locator, upload, parts, headers);
         let done = self.conditionally(locator, condition, complete).await;
         let etag = done.map_err(|e| match e.context("code") {
-            // Another client wrote the key while S3 was assembling the parts. A retry cannot
-            // succeed, because S3 requires a new upload.
+            // Another client has deleted the key since the upload began, or has written it while S3
+            // was assembling the parts. A retry cannot succeed, because S3 requires a new upload.
             Some("ConditionalRequestConflict") => {
-                Error::new(Kind::Conflict, "somebody else changed the object meanwhile").caused_by(e)
+                Error::new(Kind::Conflict, "somebody else changed the object meanwhile")
+                    .with("code", "ConditionalRequestConflict")
+                    .caused_by(e)
             }
             _ => map_condition_error(e, condition),
         })?;

@@ -21,6 +21,7 @@ use efc_fuse::kernel::KernelFeatures;
 use efc_source::review::{doubt_endpoint, doubt_prefix};
 use futures::StreamExt;
 use serde::Serialize;
+use std::path::Path;
 use std::time::{Duration, Instant};
 use store::Verdict;
 
@@ -50,6 +51,9 @@ pub(crate) struct DoctorArgs {
     #[command(flatten)]
     store: StoreArgs,
 }
+
+/// The first pid namespace, whose number Linux fixes (`PROC_PID_INIT_INO`).
+const HOST_PIDS: &str = "pid:[4026531836]";
 
 /// The output of `efc doctor`.
 #[derive(Debug, Serialize)]
@@ -179,6 +183,11 @@ fn findings(probe: &Result<KernelFeatures>) -> Vec<Finding> {
             k.idmap,
             "containers may have their own users (idmapped mounts)",
             "no idmapped mounts (Linux 6.12): pods with `hostUsers: false` do not start",
+        ),
+        finding(
+            fs_err::read_link("/proc/self/ns/pid").is_ok_and(|namespace| namespace == Path::new(HOST_PIDS)),
+            "mounts made here see all processes, so a killed save leaves the former checkpoint",
+            "no view of the host's processes (hostPID): a job in another container can leave half a checkpoint",
         ),
         finding(k.passthrough, "passthrough to local files is available", "no passthrough (Linux 6.9)"),
         finding(

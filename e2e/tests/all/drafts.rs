@@ -1,6 +1,6 @@
 //! Tests the seventh rule of docs/reference/semantics.md: a checkpoint is whole or absent.
 
-use efc_e2e::{Mount, Source, program, run, run_in, wait_for, within};
+use efc_e2e::{Mount, Source, program, run, run_in, sized, wait_for, within};
 use efc_testkit::oss::{Action, Fault, OssServer};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -175,22 +175,102 @@ fn a_writer_that_is_killed_along_with_the_mount_process_leaves_the_former_object
 }
 
 #[test]
-fn an_idle_child_holds_up_neither_a_rename_nor_the_next_save() {
+fn an_idle_child_holds_up_neither_a_save_nor_the_next_one() {
     let source = bucket();
     let mount = source.mount(&["rw"]);
-    let script = "import os, time
-def save(name, mibs, forks):
+    let script = "import os
+def save(name, mibs):
     with open(name, 'wb', 0) as f:
         f.write(b'n' * (mibs << 20))
-        if forks and os.fork() == 0: os.read(0, 1); os._exit(0)
-save('next', 3, True); os.rename('next', 'renamed')
-save('last', 3, True)
-time.sleep(0.2)  # A younger child would pass for an heir of the next descriptor too.
-save('last', 4, False); print(); input()";
+        if os.fork() == 0: os.read(0, 1); os._exit(0)
+save('next', 3); os.rename('next', 'renamed')
+save('last', 3); save('last', 4); print(); input()";
     let mut child = start("python3", &mount.path, script);
     assert_eq!(["renamed", "last"].map(|key| stored_bytes(&source, key)), [Some(3 * MIB), Some(4 * MIB)]);
-    child.stdin.take().expect("a pipe").write_all(b"\n\n\n").expect("go on");
+    child.stdin.take().expect("a pipe").write_all(b"\n\n\n\n").expect("go on");
     within(TIMEOUT, move || child.wait()).expect("wait");
+    mount.unmount().expect("unmount");
+}
+
+#[test]
+fn a_group_that_is_killed_leaves_the_former_checkpoint_this_runs_logs_and_no_other_name() {
+    // The first process adopts the orphans (PR_SET_CHILD_SUBREAPER), so that it can wait for them.
+    let script = "import ctypes, os, time
+ctypes.CDLL(None).prctl(36, 1)
+if os.fork():
+    for _ in range(5): assert os.wait()[1] == 9
+    os._exit(0)
+os.setpgid(0, 0)
+logs = [open('text', 'wb', 0), open('appended', 'ab', 0), open('silent', 'wb', 0)]
+logs[0].write(b'run 2\\n'); logs[1].truncate(0); logs[1].write(bytes(2 << 20))
+saves = [open(name, 'wb', 0) for name in ['last', 'small', 'new']]
+for save, size in zip(saves, [5000, 5, 2 << 20]): save.write(bytes(size))
+for _ in range(4):
+    if os.fork() == 0: time.sleep(999)
+os.killpg(0, 9)";
+    for options in ["rw", "rw,writeback", "rw,consistency=ttl=60"] {
+        let source = bucket();
+        store(&source).put("b", "small", "\0".repeat(10));
+        for log in ["text", "appended", "silent"] {
+            store(&source).put("b", log, "run 1\n".repeat(MIB / 4));
+        }
+        let mount = source.mount(&[options]);
+        run_in(&mount.path, "python3", &["-c", script]);
+        mount.unmount().expect("unmount");
+        let expected = [("appended", 2 * MIB), ("last", FORMER), ("silent", 0), ("small", 10), ("text", 6)];
+        assert_eq!(store(&source).keys("b"), expected.map(|(key, _)| key.as_bytes()), "{options}");
+        for (key, bytes) in expected {
+            assert_eq!(stored_bytes(&source, key), Some(bytes), "{options}: {key}");
+        }
+    }
+}
+
+#[test]
+fn a_rotated_log_stays_a_log() {
+    let source = bucket();
+    let [logger, reader] = [source.mount(&["rw"]), source.mount(&["rw"])];
+    let script = "import subprocess
+f = open('last', 'ab', 0); subprocess.run(['truncate', '-s', '0', 'last']); f.write(bytes(7)); print(); input()";
+    let job = start("python3", &logger.path, script);
+    assert_eq!(read_bytes(&reader, "last"), Some(7));
+    stop(job, Signal::SIGTERM);
+    assert_eq!((names(&reader), stored_bytes(&source, "last")), (vec!["last".into()], Some(7)));
+    [logger, reader].into_iter().try_for_each(|mount| mount.finish(&[])).expect("log");
+}
+
+#[test]
+fn a_closed_checkpoint_that_waits_outlasts_a_killed_next_save() {
+    // The first job dies inside `open`, and the second after it.
+    for (patience, next) in [("signal.alarm(1)", "input()"), ("pass", "os.kill(os.getpid(), 9)")] {
+        let source = bucket();
+        let mount = source.mount(&["rw", "writeback"]);
+        store(&source).fault(Fault::on("put", Action::Latency { ms: 3000 }).keys("first"));
+        let script = format!(
+            "import os, signal
+for name in ['first', 'last']:
+    with open(name, 'wb') as f: f.write(bytes(3 << 20))
+print(); {patience}; f = open('last', 'wb', 0); f.write(bytes(5)); {next}"
+        );
+        let mut job = start("python3", &mount.path, &script);
+        let _input = job.stdin.take();
+        within(TIMEOUT, move || job.wait()).expect("wait");
+        // The mount goes on with a request whose caller has died.
+        wait_for("the checkpoint", TIMEOUT, || Ok(read_bytes(&mount, "last") == Some(3 * MIB))).expect(patience);
+        mount.unmount().expect("unmount");
+        assert_eq!(stored_bytes(&source, "last"), Some(3 * MIB), "{patience}");
+    }
+}
+
+#[test]
+fn a_duplicate_is_found_among_hundreds_of_descriptors() {
+    let source = bucket();
+    let mount = source.mount(&["rw"]);
+    let script = "import os
+others = [os.dup(0) for _ in range(900)]
+f = open('last', 'wb', 0); f.write(bytes(1 << 20)); os.close(os.dup(f.fileno())); print(); input()";
+    let job = start("python3", &mount.path, script);
+    assert_eq!(stored_bytes(&source, "last"), Some(FORMER));
+    stop(job, Signal::SIGKILL);
     mount.unmount().expect("unmount");
 }
 
@@ -207,7 +287,7 @@ threading.Thread(target=time.sleep, args=[999]).start(); print(); input()"
         stop(start("python3", &mount.path, &script), signal);
         assert_eq!([read_bytes(&mount, "last"), stored_bytes(&source, "last")], [Some(FORMER); 2], "{bytes}");
     }
-    let kept = Vec::from_iter(names(&mount).into_iter().filter(|name| name.starts_with("last.efc-conflict-")));
+    assert_eq!(names(&mount), ["last"]);
     let script = "import os, signal
 with open('last', 'wb', 0) as f:
     f.write(b'n' * (3 << 20))
@@ -216,21 +296,18 @@ with open('last', 'wb', 0) as f:
     run_in(&mount.path, "python3", &["-c", script]);
     assert_eq!(stored_bytes(&source, "last"), Some(3 * MIB + 1));
     mount.unmount().expect("unmount");
-    let mut sizes = Vec::from_iter(kept.iter().map(|name| stored_bytes(&source, name)));
-    sizes.sort();
-    assert_eq!(sizes, [Some(10), Some(3 * MIB)]);
 }
 
 #[test]
-fn only_the_last_descriptor_publishes() {
+fn only_the_last_close_of_its_writers_publishes_a_file() {
     let source = bucket();
     let mount = source.mount(&["rw"]);
     let script = "import os
 f = os.open('last', os.O_WRONLY | os.O_TRUNC); os.close(os.dup(f)); os.write(f, b'n' * (3 << 20)); os.close(os.dup(f))
-closed, tell = os.pipe()
+closed, tell = os.pipe(); written, tell_parent = os.pipe()
 if os.fork() == 0:
-    os.read(closed, 1); print(); input(); os.write(f, b'n'); os._exit(0)
-os.close(f); os.write(tell, b'.'); os.wait()";
+    os.write(f, b'n'); os.write(tell_parent, b'.'); os.read(closed, 1); print(); input(); os._exit(0)
+os.read(written, 1); os.close(f); os.write(tell, b'.'); os.wait()";
     let mut child = start("python3", &mount.path, script);
     assert_eq!(stored_bytes(&source, "last"), Some(FORMER));
     child.stdin.take().expect("a pipe").write_all(b"\n").expect("go on");
@@ -305,4 +382,18 @@ fn real_frameworks_are_killed_while_they_save() {
     let output = within(2 * TIMEOUT, move || run(&mut python));
     println!("{}", String::from_utf8_lossy(&output.stdout));
     [saver, loader].into_iter().try_for_each(Mount::unmount).expect("unmount");
+}
+
+#[test]
+fn real_frameworks_are_killed_as_a_group() {
+    for options in ["rw", "rw,writeback"] {
+        let source = Source::new("s3");
+        let [saver, loader] = [source.mount(&[options]), source.mount(&["ro"])];
+        let mut python = Command::new(efc_e2e::tool("frameworks-python"));
+        python.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/all/killed_job.py")]);
+        python.arg(&saver.path).arg(&loader.path).arg(sized("50", "5"));
+        let output = within(5 * TIMEOUT, move || run(&mut python));
+        println!("{options}: {}", String::from_utf8_lossy(&output.stdout));
+        [saver, loader].into_iter().try_for_each(Mount::unmount).expect("unmount");
+    }
 }

@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::process::Command;
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
@@ -241,21 +242,49 @@ fn a_record_in_a_reopened_log_costs_one_request() {
 }
 
 #[test]
-fn a_reopened_log_overwrites_no_other_programs_object_and_outlasts_its_removal() {
+fn a_log_goes_on_in_what_a_collector_has_left_and_overwrites_no_other_programs_object() {
+    for options in ["rw", "rw,writeback", "rw,consistency=ttl=60"] {
+        let source = Source::new("s3");
+        let mount = source.mount(&[options]);
+        let mut open = on(&mount, |top| File::options().create(true).append(true).open(top.join("open")));
+        for (left, record) in [(None, "first"), (None, "second"), (Some(""), "third"), (Some("x"), "4")] {
+            for key in ["open", "reopened"] {
+                match left {
+                    Some(left) => store(&source).put("b", key, left),
+                    None => drop(store(&source).remove("b", key)),
+                }
+            }
+            open = on(&mount, move |top| {
+                append(&top.join("reopened"), record.as_bytes())?;
+                open.write_all(record.as_bytes())?;
+                open.sync_all()?;
+                File::open(top)?.sync_all().map(|()| open)
+            });
+            let expected = format!("{}{record}", left.unwrap_or_default());
+            for key in ["open", "reopened"] {
+                assert_eq!(store(&source).get("b", key).expect("a log"), expected, "{options}: {key}");
+            }
+        }
+        within(TIMEOUT, move || drop(open));
+        mount.unmount().expect("unmount");
+        assert_eq!(store(&source).keys("b").len(), 2, "{options}");
+    }
+
     let source = Source::new("s3");
     let mount = source.mount(&["rw"]);
     on(&mount, |top| append(&top.join("log"), b"a"));
-    store(&source).remove("b", "log");
-    on(&mount, |top| append(&top.join("log"), b"b"));
-    assert_eq!(store(&source).get("b", "log").expect("log"), "ab");
-
     store(&source).put("b", "log", "theirs");
     let refused = on(&mount, |top| Ok(append(&top.join("log"), b"c").expect_err("a conflict")));
     assert_eq!(refused.raw_os_error(), Some(libc::ESTALE));
     on(&mount, |top| append(&top.join("log"), b"d"));
     assert_eq!(store(&source).get("b", "log").expect("log"), "theirsd");
-    let keys = store(&source).keys("b");
-    assert_eq!(keys.iter().filter(|key| key.starts_with(b"log.efc-conflict-")).count(), 1);
+    let listed = efc_e2e::run(
+        Command::new(efc_e2e::program("efc").expect("built")).args(["conflicts", "--json"]).arg(&mount.path),
+    );
+    let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).expect("JSON");
+    let [conflict] = &listed["conflicts"].as_array().expect("a list")[..] else { panic!("{listed}") };
+    assert_eq!(conflict["original"].as_str(), mount.path.join("log").to_str());
+    assert_eq!(conflict["bytes"], 2);
     mount.unmount().expect("unmount");
 }
 
@@ -307,7 +336,7 @@ fn a_link_is_a_separate_file_with_the_same_content_and_attributes() {
         assert_eq!((second.mode(), second.modified()?), (first.mode(), first.modified()?));
         assert_eq!((first.nlink(), second.nlink()), (1, 1));
         assert_ne!(first.ino(), second.ino());
-        open.write_all(b" and late")?;
+        assert_eq!(open.write_all(b" and late").expect_err("a refusal").raw_os_error(), Some(libc::EPERM));
         drop(open);
         std::os::unix::fs::symlink("first", top.join("symbolic"))?;
         fs::hard_link(top.join("symbolic"), top.join("symbolic too"))
@@ -315,10 +344,52 @@ fn a_link_is_a_separate_file_with_the_same_content_and_attributes() {
     let reader = source.mount(&["ro"]);
     assert_eq!(on(&reader, |top| fs::read(top.join("d/second"))), b"early");
     assert_eq!(on(&reader, |top| fs::metadata(top.join("d/second"))).mode() & 0o777, 0o600);
-    assert_eq!(on(&reader, |top| fs::read(top.join("symbolic too"))), b"early and late");
+    assert_eq!(on(&reader, |top| fs::read(top.join("symbolic too"))), b"early");
     for mount in [mount, reader] {
         mount.unmount().expect("unmount");
     }
+}
+
+#[test]
+fn no_mount_writes_a_linked_file_until_its_other_name_is_gone() {
+    for options in ["rw", "rw,writeback"] {
+        let source = Source::new("s3");
+        let mounts = [source.mount(&[options]), source.mount(&[options])];
+        let are_refused = |names: [&'static str; 2]| {
+            for mount in &mounts {
+                let errors = on(mount, move |top| Ok(names.map(|name| append(&top.join(name), b"2").err())));
+                assert_eq!(errors.map(|e| e?.raw_os_error()), [Some(libc::EPERM); 2], "{options}: {names:?}");
+            }
+        };
+        on(&mounts[0], |top| fs::write(top.join("a"), "1").and_then(|()| fs::hard_link(top.join("a"), top.join("b"))));
+        are_refused(["a", "b"]);
+        on(&mounts[1], |top| fs::rename(top.join("a"), top.join("c")));
+        are_refused(["b", "c"]);
+        on(&mounts[0], |top| fs::remove_file(top.join("c")));
+        on(&mounts[1], |top| append(&top.join("b"), b"2"));
+        mounts.into_iter().try_for_each(Mount::unmount).expect("unmount");
+        assert_eq!(store(&source).get("b", "b").expect("stored"), "12", "{options}");
+    }
+}
+
+#[test]
+fn an_upload_outlasts_a_deletion_of_its_key_and_has_the_time_of_its_last_write() {
+    let source = Source::new("s3");
+    store(&source).set("b", efc_testkit::BucketQuirk::DatedByStart);
+    let mount = source.mount(&["rw"]);
+    let overtaken = upload_draft(&source, &mount);
+    store(&source).remove("b", "temporary");
+    within(TIMEOUT, move || nix::unistd::close(overtaken)).expect("close");
+    assert!(store(&source).get("b", "temporary").expect("stored") == content(40 * MIB));
+
+    let mut slow = upload_draft(&source, &mount);
+    std::thread::sleep(Duration::from_secs(5));
+    let last_write = std::time::SystemTime::now();
+    within(TIMEOUT, move || slow.write_all(b"end").map(|()| nix::unistd::close(slow))).expect("write").expect("close");
+    let reader = source.mount(&["ro"]);
+    let modified = on(&reader, |top| fs::metadata(top.join("temporary"))?.modified());
+    assert!(modified + Duration::from_secs(1) >= last_write);
+    [mount, reader].into_iter().try_for_each(Mount::unmount).expect("unmount");
 }
 
 #[test]
@@ -347,7 +418,7 @@ fn git_clones_a_repository_within_a_bucket() {
         git -c user.name=a -c user.email=a@example.org commit -qm a; cd ..; git clone -q --template= first second";
     let source = Source::new("s3");
     let mount = source.mount(&["rw"]);
-    let output = on(&mount, |top| std::process::Command::new("sh").args(["-ec", SCRIPT]).current_dir(top).output());
+    let output = on(&mount, |top| Command::new("sh").args(["-ec", SCRIPT]).current_dir(top).output());
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert_eq!(store(&source).get("b", "second/file").expect("stored"), "text\n");
     mount.unmount().expect("unmount");
@@ -468,18 +539,19 @@ fn a_commit_by_link_costs_one_request_and_has_the_latest_content() {
     let source = Source::new("s3");
     let mount = source.mount(&["rw"]);
     let other = source.mount(&["rw"]);
-    on(&mount, |top| fs::write(top.join("staged"), "ours"));
+    on(&mount, |top| (0..4).try_for_each(|version| fs::write(top.join(format!("{version}#1")), "ours")));
     // The late RELEASE keeps the file loaded, and a link then asks the store about it.
     let mut fewest = u64::MAX;
     for version in 0..3 {
         store(&source).reset_stats();
-        on(&mount, move |top| fs::hard_link(top.join("staged"), top.join(format!("{version}.json"))));
+        on(&mount, move |top| fs::hard_link(top.join(format!("{version}#1")), top.join(format!("{version}.json"))));
         fewest = fewest.min(store(&source).stats().total());
+        on(&mount, move |top| fs::remove_file(top.join(format!("{version}#1"))));
     }
     assert_eq!(fewest, 1);
 
-    on(&other, |top| fs::write(top.join("staged"), "theirs"));
-    on(&mount, |top| fs::hard_link(top.join("staged"), top.join("last.json")));
+    on(&other, |top| fs::write(top.join("3#1"), "theirs"));
+    on(&mount, |top| fs::hard_link(top.join("3#1"), top.join("last.json")));
     assert_eq!(store(&source).get("b", "last.json").expect("link"), "theirs");
     for mount in [mount, other] {
         mount.unmount().expect("unmount");

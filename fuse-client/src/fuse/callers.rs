@@ -58,6 +58,19 @@ async fn call_number(thread: u32) -> Option<i64> {
     system_call(thread).await?.split_whitespace().next()?.parse().ok()
 }
 
+/// Returns the descriptor that a thread is closing, if it waits in `close`. This blocks briefly.
+pub(super) fn closed_descriptor(thread: u32) -> Option<u32> {
+    let call = tokio::runtime::Handle::current().block_on(system_call(thread))?;
+    let mut words = call.split_whitespace();
+    let number: i64 = words.next()?.parse().ok()?;
+    u32::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok().filter(|_| number == libc::SYS_close)
+}
+
+/// Returns a number that is above all of a thread's descriptors.
+pub(super) fn descriptor_slots(thread: u32) -> Option<u32> {
+    status_field(thread, "FDSize:")?.parse().ok()
+}
+
 /// Determines the kind of lock from the thread's current system call. Returns `None` if that fails.
 pub(super) async fn locking(thread: u32) -> Option<Locking> {
     let call = system_call(thread).await?;

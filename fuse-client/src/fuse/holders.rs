@@ -1,24 +1,26 @@
-//! Looks in `/proc` for the descriptors that keep a file open after a close.
+//! Looks in `/proc` for a descriptor that keeps a file open after a writer's close.
 //!
-//! Searching all processes for each close would take too long. A descriptor travels only by `fork`,
-//! or rarely through a socket. The search therefore covers the processes that have opened or
-//! written the file, the ancestors of an heir, and the children that were born since the `open`.
+//! That is usually the writer's own duplicate. It may also belong to a shell that starts one writer
+//! after another, or to a child that has yet to write. A descriptor gets the lowest free number, so
+//! the search covers the lowest numbers and those around the closed one. Its cost thus does not
+//! grow with the number of descriptors.
 
-use super::callers::{parent_of, process_of};
+use super::callers::{closed_descriptor, descriptor_slots, parent_of, process_of};
 use efc_vfs::{Closing, Holders};
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, StatxFlags};
-use std::io::{ErrorKind, Result};
+use std::io::Result;
 use std::time::Duration;
 
-/// The most processes that one close examines.
-const PROCESSES_MAX: usize = 256;
+/// How many of a process's lowest descriptors are examined, and at least how many others.
+const DESCRIPTORS_MIN: u32 = 64;
+/// A large file is worth one more for each of these, which costs far less than their upload.
+const BYTES_PER_DESCRIPTOR: u64 = 16 << 10;
+/// The most processes that one close examines besides the closer.
+const RELATIVES_MAX: usize = 16;
 /// Allows for the time between the close and the look at a child.
 const SEARCH_TIME: Duration = Duration::from_millis(100);
 /// The unit of times in `/proc`, which is `USER_HZ` on x86-64 and arm64.
 const TICK_MILLIS: u64 = 10;
-/// How often the search looks again while only a child that is about to `exec` may hold the file.
-const EXEC_POLLS: usize = 5;
-const EXEC_POLL: Duration = Duration::from_millis(10);
 
 /// A file, by the numbers that `stat` shows.
 #[derive(Debug, Clone, Copy)]
@@ -30,94 +32,67 @@ pub(super) struct FileId {
 /// Returns who still has `file` open for writing. This can block while a process calls `exec`.
 pub(super) fn search(file: FileId, closing: &Closing) -> Holders {
     let Some(closer) = process_of(closing.thread) else { return Holders::Unknown };
-    let mut found = search_once(file, closing, closer);
-    // Another thread of the writer may be starting a program, which holds all descriptors for a
-    // moment. The writer's close should still be the one that waits for the store.
-    for _ in 0..EXEC_POLLS {
-        let is_passing = matches!(found, Ok(Some((holder, flags))) if holder != closer && flags & libc::O_CLOEXEC != 0);
-        if !is_passing || !closing.writers.contains(&closer) || closer != closing.opener {
-            break;
+    // The main thread of a process that exits may have given up its descriptors already.
+    match can_write(closing.thread, file, closing) {
+        Ok(true) => Holders::Closer,
+        Ok(false) if relatives(closer, closing).any(|other| can_write(other, file, closing).unwrap_or(false)) => {
+            Holders::Others
         }
-        std::thread::sleep(EXEC_POLL);
-        found = search_once(file, closing, closer);
-    }
-    match found {
-        Ok(None) => Holders::Nobody,
-        Ok(Some((holder, _))) if holder == closer => Holders::Closer,
-        Ok(Some(_)) => Holders::Others,
+        Ok(false) => Holders::Nobody,
         Err(_) => Holders::Unknown,
     }
 }
 
-/// Returns a process that has `file` open for writing, and the flags of its descriptor.
-fn search_once(file: FileId, closing: &Closing, closer: u32) -> Result<Option<(u32, i32)>> {
-    // The opener comes first. It usually still has the file when a child closes it in `exec`.
-    let mut processes = vec![closing.opener];
-    for process in [closer].into_iter().chain(closing.writers.iter().copied()) {
-        add(&mut processes, process);
-    }
-    let mut heir = closer;
-    while heir != closing.opener && processes.len() < PROCESSES_MAX {
-        let Some(parent) = parent_of(heir).filter(|parent| *parent > 1) else { break };
-        add(&mut processes, parent);
-        heir = parent;
-    }
-    let mut next = 0;
-    while let Some(&process) = processes.get(next) {
-        next += 1;
-        // The main thread of a process that exits may have given up its descriptors already.
-        let thread = if process == closer { closing.thread } else { process };
-        match writable_descriptor(thread, file) {
-            Ok(Some(flags)) => return Ok(Some((process, flags))),
-            Err(e) if process == closer && e.kind() == ErrorKind::PermissionDenied => return Err(e),
-            Ok(None) | Err(_) => {}
-        }
-        for child in young_children(process, thread, closing.age) {
-            add(&mut processes, child);
-        }
-    }
-    Ok(None)
+/// Returns the closer's ancestors up to the opener, and the children that may have got a file
+/// that nobody has written yet.
+fn relatives(closer: u32, closing: &Closing) -> impl Iterator<Item = u32> {
+    let above = |process: &u32| if *process == closing.opener { None } else { parent_of(*process) };
+    let ancestors = std::iter::successors(Some(closer), above).skip(1).take_while(|process| *process > 1);
+    let children = closing.unwritten_for.map(|age| young_children(closer, closing.thread, age));
+    children.into_iter().flatten().chain(ancestors).take(RELATIVES_MAX)
 }
 
-fn add(processes: &mut Vec<u32>, process: u32) {
-    if processes.len() < PROCESSES_MAX && !processes.contains(&process) {
-        processes.push(process);
-    }
-}
-
-/// Returns the flags of a descriptor with which `thread` can write `file`.
-fn writable_descriptor(thread: u32, file: FileId) -> Result<Option<i32>> {
+/// Returns whether `thread` is found to have a descriptor for writing `file`.
+fn can_write(thread: u32, file: FileId, closing: &Closing) -> Result<bool> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let all = rustix::fs::open(format!("/proc/{thread}/fd"), flags, Mode::empty())?;
-    for entry in Dir::read_from(&all)? {
-        let entry = entry?;
+    let is_it = |number: &u32| {
         // This sends no request to any file system, so it cannot wait for this mount.
-        let Ok(stat) = rustix::fs::statx(&all, entry.file_name(), AtFlags::STATX_DONT_SYNC, StatxFlags::INO) else {
-            continue;
-        };
-        if (stat.stx_dev_major, stat.stx_dev_minor) != file.device || stat.stx_ino != file.ino {
-            continue;
-        }
-        let number = entry.file_name().to_string_lossy();
-        let info = fs_err::read_to_string(format!("/proc/{thread}/fdinfo/{number}")).unwrap_or_default();
-        let flags = info.lines().find_map(|line| i32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok());
-        if flags.is_some_and(|flags| flags & libc::O_ACCMODE != libc::O_RDONLY) {
-            return Ok(flags);
-        }
+        let stat = rustix::fs::statx(&all, number.to_string(), AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
+        stat.is_ok_and(|stat| (stat.stx_dev_major, stat.stx_dev_minor) == file.device && stat.stx_ino == file.ino)
+            && is_for_writing(thread, *number)
+    };
+    let numbers =
+        Dir::read_from(&all)?.map_while(|entry| entry.ok()).filter_map(|e| e.file_name().to_str().ok()?.parse().ok());
+    let lowest = Vec::from_iter(numbers.take(DESCRIPTORS_MIN as usize));
+    if lowest.iter().any(is_it) {
+        return Ok(true);
     }
-    Ok(None)
+    let Some(examined) = lowest.get(DESCRIPTORS_MIN as usize - 1) else { return Ok(false) };
+    let rest = examined + 1..descriptor_slots(thread).unwrap_or(0);
+    let closed = closed_descriptor(closing.thread).unwrap_or(0).max(rest.start);
+    let reach = u32::try_from(closing.bytes / BYTES_PER_DESCRIPTOR).unwrap_or(u32::MAX).max(DESCRIPTORS_MIN) / 2;
+    let below = (closed.saturating_sub(reach).max(rest.start)..closed).rev();
+    let above = closed..closed.saturating_add(reach).min(rest.end);
+    Ok(below.chain(above).any(|number| is_it(&number)))
+}
+
+fn is_for_writing(thread: u32, descriptor: u32) -> bool {
+    let info = fs_err::read_to_string(format!("/proc/{thread}/fdinfo/{descriptor}")).unwrap_or_default();
+    let flags = info.lines().find_map(|line| i32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok());
+    flags.is_some_and(|flags| flags & libc::O_ACCMODE != libc::O_RDONLY)
 }
 
 /// Returns the children of `thread` and of the main thread of its `process` that are at most `age`
 /// old. A process can have hundreds of threads, and those two are the ones that usually fork.
-fn young_children(process: u32, thread: u32, age: Option<Duration>) -> Vec<u32> {
+fn young_children(process: u32, thread: u32, age: Duration) -> Vec<u32> {
     let mut young = Vec::new();
     let parents = if thread == process { &[process][..] } else { &[process, thread] };
     for parent in parents {
         let list = fs_err::read_to_string(format!("/proc/{process}/task/{parent}/children")).unwrap_or_default();
         // The kernel lists the youngest last.
         let children = list.split_ascii_whitespace().rev().filter_map(|child| child.parse().ok());
-        young.extend(children.take_while(|child| age.zip(least_age(*child)).is_none_or(|(age, least)| least <= age)));
+        young.extend(children.take_while(|child| least_age(*child).is_none_or(|least| least <= age)));
     }
     young
 }

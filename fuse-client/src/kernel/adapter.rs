@@ -339,13 +339,18 @@ impl fuser::Filesystem for Adapter {
         data: &[u8],
         write_flags: fuser::WriteFlags,
         flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
+        lock_owner: Option<LockOwner>,
         reply: fuser::ReplyWrite,
     ) {
         let from_cache = write_flags.contains(fuser::WriteFlags::FUSE_WRITE_CACHE);
         let has = |bits: i32| !from_cache && flags.0 & bits != 0;
-        let at =
-            WriteAt { offset, from_cache, appends: has(libc::O_APPEND), is_sync: has(libc::O_DSYNC | libc::O_DIRECT) };
+        let at = WriteAt {
+            offset,
+            from_cache,
+            appends: has(libc::O_APPEND),
+            is_sync: has(libc::O_DSYNC | libc::O_DIRECT),
+            lock_owner: lock_owner.map(|owner| owner.0),
+        };
         let inherited = self.conn.requests.take_data(req.request_id().0);
         let data = inherited.unwrap_or_else(|| Bytes::copy_from_slice(data));
         // A change may be waiting for the kernel's write-back, so never delay that.

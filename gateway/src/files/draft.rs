@@ -58,7 +58,7 @@ impl Drop for Draft {
 impl OpenHandle {
     /// Writes at `offset`, or at the end.
     async fn write(&self, offset: Option<u64>, data: Bytes) -> Result<()> {
-        let at = WriteAt { offset: offset.unwrap_or(0), from_cache: false, appends: offset.is_none(), is_sync: false };
+        let at = WriteAt { offset: offset.unwrap_or(0), appends: offset.is_none(), ..WriteAt::default() };
         if data.is_empty() {
             Ok(())
         } else {

@@ -238,6 +238,8 @@ pub struct DirtyFile {
     /// Set if a writer has begun the file empty, and it is not published.
     #[prost(message, optional, tag = "22")]
     pub save: ::core::option::Option<dirty_file::Save>,
+    #[prost(bool, tag = "23")]
+    pub is_opened_to_append: bool,
 }
 /// Nested message and enum types in `DirtyFile`.
 pub mod dirty_file {
@@ -249,6 +251,9 @@ pub mod dirty_file {
         /// It has had its last close or an fsync.
         #[prost(bool, tag = "2")]
         pub is_finished: bool,
+        /// Its first bytes have not shown yet that it is binary.
+        #[prost(bool, tag = "3")]
+        pub may_be_log: bool,
     }
     #[derive(Clone, PartialEq, ::prost::Message)]
     pub struct Upload {

@@ -271,7 +271,7 @@ pub(super) fn delete_many(req: &Req, state: &mut Buckets) -> HandlerResult {
         let key = object.key.as_bytes();
         match check_delete(req.dialect, b, key, object.etag.as_deref()) {
             Ok(()) => {
-                b.objects.remove(key);
+                b.delete(key);
                 if !wanted.quiet {
                     x.open("Deleted").key("Key", key, url).close("Deleted");
                 }

@@ -5,7 +5,7 @@ use super::object::{
     check_md5, check_metadata, check_overwrite, check_retention, copy_source, header_tags, kept_headers, parse_xml,
 };
 use super::request::{HandlerResult, Req};
-use super::store::{Buckets, Object, Upload, UploadPart};
+use super::store::{BucketQuirk, Buckets, Object, Upload, UploadPart};
 use super::{Dialect, Reply, bucket, bucket_mut};
 use crate::sign::{hex, iso_date};
 use crate::xml::Xml;
@@ -40,7 +40,14 @@ pub(super) fn initiate(req: &Req, state: &mut Buckets) -> HandlerResult {
     check_overwrite(req, b, &req.key)?;
     let id = hex(&rand::random::<[u8; 16]>()).to_ascii_uppercase();
     let (headers, tags) = (kept_headers(req), header_tags(req));
-    let upload = Upload { key: req.key.clone(), headers, tags, parts: BTreeMap::new(), started: SystemTime::now() };
+    let upload = Upload {
+        key: req.key.clone(),
+        headers,
+        tags,
+        parts: BTreeMap::new(),
+        started: SystemTime::now(),
+        is_overtaken: false,
+    };
     b.uploads.insert(id.clone(), upload);
     let url = req.param("encoding-type") == Some("url");
     let mut x = Xml::new("InitiateMultipartUploadResult", "");
@@ -127,8 +134,16 @@ pub(super) fn complete(req: &Req, state: &mut Buckets) -> HandlerResult {
     } else {
         parse_xml::<Complete>(&req.body)?.parts
     };
-    let object = assemble(dialect, upload, &wanted)?;
+    if dialect == Dialect::S3 && upload.is_overtaken && req.header("if-none-match").is_some() {
+        let message = "The key was deleted during this upload. Begin a new one.";
+        return Err(ApiError::new(409, "ConditionalRequestConflict", message));
+    }
+    let started = upload.started;
+    let mut object = assemble(dialect, upload, &wanted)?;
     let b = bucket_mut(state, req)?;
+    if b.quirks.contains(&BucketQuirk::DatedByStart) {
+        object.modified = started;
+    }
     check_overwrite(req, b, &req.key)?;
     b.uploads.remove(req.param("uploadId").unwrap_or(""));
     let url = req.param("encoding-type") == Some("url");

@@ -285,7 +285,7 @@ pub(super) fn put(req: &Req, state: &mut Buckets) -> HandlerResult {
 pub(super) fn delete(req: &Req, state: &mut Buckets) -> HandlerResult {
     let bucket = bucket_mut(state, req)?;
     check_delete(req.dialect, bucket, &req.key, req.header("if-match"))?;
-    bucket.objects.remove(&req.key);
+    bucket.delete(&req.key);
     Ok(Reply::new(204))
 }
 
@@ -401,6 +401,10 @@ pub(super) fn copy(req: &Req, state: &mut Buckets) -> HandlerResult {
     check_overwrite(req, bucket, &req.key)?;
     let mut object = Object::clone(&source);
     object.modified = std::time::SystemTime::now();
+    if req.dialect == Dialect::S3 && object.kind == ObjectKind::Multipart {
+        // The copy is one piece, so its ETag is the hash of all its bytes.
+        object = Object { tags: object.tags, ..Object::normal(req.dialect, source.content(), object.headers) };
+    }
     if object.kind == ObjectKind::Appendable {
         if bucket.quirks.contains(&BucketQuirk::AppendedNotCopied) {
             return Err(ApiError::invalid_argument("An appendable object cannot be copied."));

@@ -191,7 +191,7 @@ impl OssServer {
 
     /// Removes an object and returns whether it existed.
     pub fn remove(&self, bucket: &str, key: impl AsRef<[u8]>) -> bool {
-        self.shared.state.lock().get_mut(bucket).is_some_and(|b| b.objects.remove(key.as_ref()).is_some())
+        self.shared.state.lock().get_mut(bucket).is_some_and(|b| b.delete(key.as_ref()))
     }
 
     /// Puts a key under retention, so that requests cannot replace or delete it.

@@ -195,6 +195,8 @@ pub(super) struct Upload {
     pub(super) parts: BTreeMap<u32, UploadPart>,
     /// The time at which the upload was initiated.
     pub(super) started: SystemTime,
+    /// Whether its key has been deleted since then.
+    pub(super) is_overtaken: bool,
 }
 
 /// An unusual behaviour of real stores that a test can enable for a bucket.
@@ -217,6 +219,9 @@ pub enum BucketQuirk {
     /// Listings are in the order of a hash, in short pages of which the first is empty. A
     /// continuation token is a position.
     Unordered,
+    /// An object that was uploaded in parts has the date of its upload's start, as at Amazon. That
+    /// costs a slow writer a copy, so the counts of requests would depend on the machine's load.
+    DatedByStart,
 }
 
 /// A bucket.
@@ -234,6 +239,16 @@ pub(super) struct Bucket {
     pub(super) locked: BTreeSet<Vec<u8>>,
     /// The enabled quirks.
     pub(super) quirks: BTreeSet<BucketQuirk>,
+}
+
+impl Bucket {
+    /// Deletes an object, and returns whether it existed.
+    pub(super) fn delete(&mut self, key: &[u8]) -> bool {
+        for upload in self.uploads.values_mut().filter(|upload| upload.key == key) {
+            upload.is_overtaken = true;
+        }
+        self.objects.remove(key).is_some()
+    }
 }
 
 impl Default for Bucket {

@@ -152,6 +152,9 @@ impl Vfs {
                 return s.meta.getattr(&inode).await;
             }
             let Some(handle) = handle else { return s.edits.set_attr(&inode, thread, change, fh, request).await };
+            if change.size.is_some() {
+                s.io.note_writer(&handle, thread, None);
+            }
             let changed = handle.actor.clone().run(s.edits.set_attr(&inode, thread, change, fh, request)).await;
             if let Some(end) = change.size.filter(|size| *size > inode.size()) {
                 s.io.fail_save_if_refused(&handle, end, &changed).await;
@@ -336,7 +339,7 @@ impl Vfs {
     fn opening(&self, by: &Caller, flags: i32) -> Opening {
         let how = Opening { flags, by: by.pid, direct: false, unique: by.unique };
         // A close asks whether it comes from the opener's process, which may outlive the thread.
-        let is_staged = how.writes() && self.shared.writes.quirks.identifies_by_key;
+        let is_staged = how.writes() && self.shared.writes.quirks.publishes_on_close;
         let process = is_staged.then(|| self.shared.kernel.downstream.process_of(by.pid)).flatten();
         Opening { by: process.unwrap_or(by.pid), ..how }
     }
@@ -440,7 +443,7 @@ impl Vfs {
                 s.io.fail_save_if_refused(&handle, end, &written).await;
                 written.map(|_| guards)?
             } else {
-                s.io.begin_write(&handle, thread)?;
+                s.io.begin_write(&handle, thread, at.lock_owner)?;
                 let written = s.io.write_with_pages(&inode, handle.opening.direct, range, write).await;
                 handle.has_failed.fetch_or(written.is_err(), SeqCst);
                 s.io.fail_save_if_refused(&handle, end, &written).await;
@@ -456,6 +459,7 @@ impl Vfs {
         let thread = by.pid;
         self.shared.dispatch("fallocate", node, move |s, _| async move {
             let handle = s.files.get(fh)?;
+            s.io.note_writer(&handle, thread, None);
             let end = range.end;
             let allocate = async {
                 let guards = s.meta.guard_change(&handle.inode).await?;
@@ -477,7 +481,7 @@ impl Vfs {
         self.shared.dispatch("copy_file_range", node, move |s, _| async move {
             let source = s.files.get(from.0)?;
             let target = s.files.get(to.0)?;
-            s.io.begin_write(&target, thread)?;
+            s.io.begin_write(&target, thread, None)?;
             let copy = async {
                 // Taking the lease makes other mounts flush their changes to the source file.
                 drop(s.meta.guard_inode(&source.inode, Mode::Shared).await?);
@@ -517,7 +521,7 @@ impl Vfs {
     pub fn flush(&self, by: &Caller, node: u64, fh: u64, lock_owner: u64) -> Answer<()> {
         let by = by.pid;
         self.shared.dispatch("close", node, move |s, inode| async move {
-            let closed = s.io.closed_by(&*s.files.get(fh)?, by).await;
+            let closed = s.io.closed_by(&*s.files.get(fh)?, by, lock_owner).await;
             s.locks.unlock_owner(&inode, lock_owner).await;
             closed
         })

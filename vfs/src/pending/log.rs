@@ -31,6 +31,8 @@ pub(crate) struct Quirks {
     /// Only its key identifies a file. Its id can change, and renaming a directory moves its keys
     /// one by one.
     pub identifies_by_key: bool,
+    /// Others see a file's changes only once it is flushed, so it matters whose close does that.
+    pub publishes_on_close: bool,
     /// Creating a name that exists, or removing one that does not, may succeed.
     pub ignores_name_conflicts: bool,
     /// A new file brings its missing ancestors into existence.
@@ -60,10 +62,10 @@ pub(crate) enum WriteState {
     Clean,
 }
 
-/// How far the writer of a dirty object has come. See `bucket/drafts.rs`.
+/// How far the writer of a dirty object has come. See `bucket/save.rs`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SaveProgress {
-    /// Whether a writer has begun the file empty, and nothing of it has been published.
+    /// Whether a writer has begun the file empty, it is no log, and nothing of it is published.
     pub(crate) is_begun: bool,
     /// Whether it is also so large that flushes leave it alone.
     pub(crate) is_draft: bool,
@@ -87,6 +89,8 @@ pub(crate) enum Failure {
     Write { end: u64 },
     /// A signal has killed the writer.
     Killed,
+    /// The `open` that has truncated the file never returned.
+    Abandoned,
     /// The masters have ended the mount's session, so the job may have moved on to another node.
     SessionEnded,
     /// The mount ends, or has lost the file's descriptors.
@@ -98,7 +102,7 @@ impl Failure {
     pub(crate) fn reason(self) -> &'static str {
         match self {
             Failure::Write { .. } => "a write to it has failed",
-            Failure::Killed => "a signal has killed its writer",
+            Failure::Killed | Failure::Abandoned => "a signal has killed its writer",
             Failure::SessionEnded => "its mount has lost the session with the masters",
             Failure::Stopped => "its mount has stopped before it was closed",
         }
@@ -235,7 +239,11 @@ pub(crate) trait ChangeLog: Lifecycle {
     /// Lets the next flush publish a file, even if it is a draft.
     async fn finish_save(&self, _file: &dyn OpenFile) {}
 
-    /// Takes its name from a draft, if this `failure` means that it must never be published.
+    /// Lets the object that a save replaces decide whether it is a log, if its own content does not
+    /// show that yet.
+    async fn settle_kind(&self, _file: &dyn OpenFile) {}
+
+    /// Takes its name from a save, if this `failure` means that it must never be published.
     /// Returns the quota that this frees, which is negative if the former object takes more.
     async fn fail_save(&self, _file: &dyn OpenFile, _failure: Failure) -> Option<Amount> {
         None

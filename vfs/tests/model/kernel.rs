@@ -39,6 +39,8 @@ const BLOCKED_NOTIFICATION_TIME: Duration = Duration::from_millis(50);
 const ANY_THREAD: u32 = 1;
 const OPENING_THREAD: u32 = 2;
 const READING_THREAD: u32 = 3;
+/// A forked child, which inherits descriptors and writes nothing.
+const CHILD_THREAD: u32 = 4;
 
 #[derive(Clone, Copy)]
 struct CachedAttr {
@@ -113,6 +115,7 @@ pub(crate) struct Descriptor {
     fh: Option<u64>,
     /// Whether reads and writes bypass the page cache.
     is_direct: bool,
+    appends: bool,
     /// Shared by the READs that run in the background.
     in_use: Arc<RwLock<()>>,
 }
@@ -120,7 +123,7 @@ pub(crate) struct Descriptor {
 impl Descriptor {
     fn new(node: Arc<KnownNode>, open: Option<OpenOut>) -> Descriptor {
         let is_direct = open.is_some_and(|open| open.direct);
-        Descriptor { node, fh: open.map(|open| open.fh), is_direct, in_use: Arc::default() }
+        Descriptor { node, fh: open.map(|open| open.fh), is_direct, appends: false, in_use: Arc::default() }
     }
 }
 
@@ -408,7 +411,7 @@ impl Kernel {
         if !open.keeps_pages {
             node.pages.invalidate(0..u64::MAX).await;
         }
-        Ok(Descriptor::new(node, Some(open)))
+        Ok(Descriptor { appends: flags & libc::O_APPEND != 0, ..Descriptor::new(node, Some(open)) })
     }
 
     /// Looks a path up in a thread that gets no core to apply the reply until `meanwhile` is over.
@@ -481,11 +484,7 @@ impl Kernel {
 
     /// Writes without the page cache.
     pub(crate) async fn write(self: &Arc<Self>, file: &Descriptor, offset: u64, data: Bytes) -> Result<()> {
-        let (node, fh, at) = (
-            file.node.clone(),
-            file.fh.expect("a handle"),
-            WriteAt { offset, from_cache: false, appends: false, is_sync: false },
-        );
+        let (node, fh, at) = (file.node.clone(), file.fh.expect("a handle"), WriteAt { offset, ..WriteAt::default() });
         self.request(|vfs, by| vfs.write(by, file.node.id, fh, at, data.clone()), move |k, (), _| k.expire_attr(&node))
             .await
     }
@@ -515,11 +514,22 @@ impl Kernel {
         flushed
     }
 
-    /// Closes one descriptor of a file, which leaves these `holders`. The caller sends RELEASE.
+    /// Closes one of the writer's descriptors, which leaves these `holders`. The caller sends
+    /// RELEASE.
     pub(crate) async fn close_as(self: &Arc<Self>, file: &Descriptor, holders: Holders, is_killed: bool) -> Result<()> {
+        self.close_by(ANY_THREAD, file, (holders, is_killed)).await
+    }
+
+    /// Like `close_as`, for a child. The others may have lost their descriptors before they close.
+    pub(crate) async fn close_in_child(self: &Arc<Self>, file: &Descriptor, is_killed: bool) {
+        drop(self.close_by(CHILD_THREAD, file, (Holders::Nobody, is_killed)).await);
+    }
+
+    async fn close_by(self: &Arc<Self>, thread: u32, file: &Descriptor, closing: (Holders, bool)) -> Result<()> {
         let fh = file.fh.expect("a handle");
-        *self.closing.lock() = (holders, is_killed);
-        let flushed = self.request(|vfs, by| vfs.flush(by, file.node.id, fh, 1), |_, (), _| ()).await;
+        *self.closing.lock() = closing;
+        let send = |vfs: &Vfs, by: &Caller| vfs.flush(&Caller { pid: thread, ..*by }, file.node.id, fh, thread.into());
+        let flushed = self.request(send, |_, (), _| ()).await;
         *self.closing.lock() = (Holders::Nobody, false);
         flushed
     }

@@ -23,7 +23,7 @@
 //! - The size of a log never goes back.
 //! - A file that has lost its name keeps its pages.
 //!
-//! A fourth one checks that a bucket only ever holds whole checkpoints (see `world/drafts.rs`).
+//! A fourth one checks that a bucket holds whole checkpoints and logs (see `world/drafts.rs`).
 //!
 //! A fifth one loads whole files on read-only mounts, writers and mounts that only look, while the
 //! files are replaced, rewritten and moved, also from outside (see `world/versions.rs`). A program
@@ -130,8 +130,9 @@ fn the_page_cache_shows_only_what_the_file_has_held() {
 
 #[test]
 fn a_checkpoint_is_whole_or_absent() {
-    let trouble = ["killed Some", "failed true", "goes down", "fences", "takes over", "duplicate", "has loaded"];
-    explore(DRAFTS_TEST, world::drafts::run, &trouble);
+    let of_jobs = ["killed Some", "duplicate", "loses a child", "abandons", "kills a logger", "has loaded"];
+    let of_mounts = ["failed true", "goes down", "fences", "takes over"];
+    explore(DRAFTS_TEST, world::drafts::run, &[&of_jobs[..], &of_mounts].concat());
 }
 
 #[test]

@@ -13,6 +13,7 @@ use super::pages::KernelView;
 use super::uploads::WritePath;
 use super::versions::CHANGES_MAX;
 use crate::errors::{gone, is_gone, unless_gone};
+use crate::inodes::change::ChangeGuard;
 use crate::inodes::{ActiveState, Inode, Namespace, ROOT_ID};
 use crate::ops::dispatch::log;
 use crate::ops::leases::freshness::{LeaseContext, Leasing, RequestGuards};
@@ -276,7 +277,7 @@ impl FileIo {
             None => self.writes.tree()?.open(locator, how.writes()).await?,
         };
         if how.writes() {
-            file.expect_appends(how.appends()).await;
+            file.expect_appends(self.has_appender(inode, how)).await;
         }
         if inode.is_stale() {
             return gone();
@@ -380,6 +381,10 @@ impl FileIo {
         let len = data.len() as u64;
         let must_send = is_sync || freshness.ttl.is_zero();
         let inode = &handle.inode;
+        if appends && self.writes.changes.progress(&*handle.file).is_begun {
+            // `fcntl` has set the flag since the open.
+            handle.file.expect_appends(true).await;
+        }
         if appends {
             self.recovery.wait_for_inherited_appends(request, inode.id).await;
         }
@@ -429,8 +434,17 @@ impl FileIo {
         let guards = self.guard_flush(handle).await?;
         self.locks.check_locks(handle.fh)?;
         let change = handle.inode.begin_change();
-        change.finish(handle.file.secure(data_only).await?, guards.freshness.ttl);
+        self.finish_flush(&handle.inode, change, handle.file.secure(data_only).await?, &guards);
         Ok(((), guards))
+    }
+
+    /// Applies the result of a flush. It is shorter than the file if a log has been begun anew.
+    pub(super) fn finish_flush(&self, inode: &Arc<Inode>, change: ChangeGuard, node: Node, guards: &RequestGuards) {
+        let is_shorter = node.attr.size < inode.size();
+        change.finish(node, guards.freshness.ttl);
+        if is_shorter {
+            self.kernel.mark_pages_stale(inode);
+        }
     }
 
     /// Returns the directory of a dirty file, if the file is empty or not as `is_marker` says.
@@ -526,7 +540,7 @@ impl FileIo {
         let guards = self.guard_flush(handle).await?;
         let change = handle.inode.begin_change();
         match closing.await? {
-            Some(node) => change.finish(node, guards.freshness.ttl),
+            Some(node) => self.finish_flush(&handle.inode, change, node, &guards),
             None => change.finish_unchanged(),
         }
         let Some(dir) = self.dir_if_dirty(handle, false) else { return Ok(((), guards)) };
@@ -542,12 +556,8 @@ impl FileIo {
         let Ok(handle) = self.files.get(fh) else { return };
         // Ask in this order, because the next writer registers before it makes the file dirty.
         let is_unsent = self.writes.changes.content(&*handle.file) != WriteState::Sent;
-        let has_next_writer = self.has_next_writer(&handle);
-        if handle.writes() && !has_next_writer {
-            self.writes.changes.finish_save(&*handle.file).await;
-        }
-        if is_unsent
-            && !has_next_writer
+        if self.end_handle(&handle).await
+            && is_unsent
             && let Err(e) = self.close(&handle, handle.file.release()).await
         {
             // No caller can receive this error. The data was written after the last flush, for

@@ -8,7 +8,7 @@
 //! name until their last close. Handles and hidden names are journaled, so that a successor process
 //! can restore them.
 
-use super::drafts::HandleUse;
+use super::writers::HandleUse;
 use crate::LockTable;
 use crate::inodes::{Dentry, Inode};
 use crate::journal::Journal;
@@ -230,7 +230,7 @@ impl OpenFiles {
         let mut tables = self.tables.lock();
         tables.opened_by.insert(unique, fh);
         if let Some(restored) = tables.handles.get(&fh) {
-            *restored.used.lock() = HandleUse::inherited();
+            *restored.used.lock() = HandleUse::inherited(by);
         }
     }
 
@@ -264,7 +264,7 @@ impl OpenFiles {
     /// Adds a handle. If it is the inode's first writer, `file` becomes the inode's shared file.
     pub(crate) fn insert(&self, fh: u64, inode: Arc<Inode>, opening: Opening, actor: Actor, file: Arc<dyn OpenFile>) {
         let has_failed = AtomicBool::new(false);
-        let used = Arc::new(Mutex::new(HandleUse::opened_now()));
+        let used = Arc::new(Mutex::new(HandleUse::opened_by(opening.by)));
         let handle = Handle { fh, inode, opening, file, actor, append: Arc::default(), has_failed, used };
         self.change(|t, journal| {
             if let Some(journal) = journal {

@@ -8,6 +8,7 @@
 //! Under the second proof, the mount still compares what it can, and a difference gives ESTALE.
 
 use super::versions::{STAT_TIMEOUT, Versions};
+use crate::content_kind::ContentKind;
 use crate::errors::{gone, unless_gone};
 use crate::inodes::ends::{FINGERPRINT_BYTES, Fingerprint};
 use crate::inodes::served::{SEGMENT, Witness};
@@ -64,13 +65,6 @@ enum Match {
     /// Nobody has the bytes that were served.
     Unknown,
     Different,
-}
-
-/// Returns whether `head` could be the start of a log.
-pub(crate) fn is_text(head: &[u8]) -> bool {
-    const ESCAPE: u8 = 0x1b;
-    let is_plain = |byte: &u8| !byte.is_ascii_control() || byte.is_ascii_whitespace() || *byte == ESCAPE;
-    head.contains(&b'\n') && head.iter().all(is_plain)
 }
 
 impl Versions {
@@ -147,7 +141,7 @@ impl Versions {
         if how.is_expected || new.attr.size < inode.size() {
             return Ok(how.is_expected);
         }
-        Ok(is_text(&self.fetch(inode, new, 0..new.attr.size.min(FINGERPRINT_BYTES as u64)).await?))
+        Ok(ContentKind::is_log(&self.fetch(inode, new, 0..new.attr.size.min(FINGERPRINT_BYTES as u64)).await?))
     }
 
     /// Returns whether `new` begins with all bytes of an unread file, which the workers may still

@@ -202,7 +202,7 @@ impl Metadata {
 impl Recalls {
     /// Returns whether the file `scope` is an object that is open for writing.
     fn is_unfinished(&self, leasing: &LeaseContext, scope: &Scope) -> bool {
-        self.writes.quirks.identifies_by_key
+        self.writes.quirks.publishes_on_close
             && self.nodes_in(leasing, scope).iter().any(|inode| self.files.has_writer(inode.id))
     }
 

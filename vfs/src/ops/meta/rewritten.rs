@@ -7,11 +7,11 @@
 //! the order does not matter, and otherwise counts as replaced.
 
 use super::Metadata;
+use crate::content_kind::ContentKind;
 use crate::errors::{gone, unless_gone};
 use crate::inodes::change::Update;
 use crate::inodes::ends::FINGERPRINT_BYTES;
 use crate::inodes::{Inode, InodeSnapshot};
-use crate::ops::data::proof::is_text;
 use crate::validity::{Freshness, Stamp};
 use efc_backend::tree::OpenFile;
 use efc_common::Result;
@@ -59,7 +59,7 @@ impl Metadata {
         if new.attr.size > old.attr.size {
             // The reader of a log gets the lines up to the size that it was told.
             let head = reader.run(file.read(0..FINGERPRINT_BYTES as u64)).await?;
-            return Ok(!is_text(&head));
+            return Ok(!ContentKind::is_log(&head));
         }
         Ok(new.attr.size < old.attr.size || inode.was_read() && inode.identity.compare(old, &new).was_written)
     }

@@ -409,9 +409,6 @@ impl Edits {
         request: TrackedRequest,
     ) -> Result<((), RequestGuards)> {
         self.check_new_name(&to)?;
-        if let Some(moved) = self.namespace.child(&from.dir, &from.name) {
-            Box::pin(self.io.close_left(&moved)).await;
-        }
         self.writes.upload_ahead(Ahead::All, Some((&from.dir, &from.name))).await?;
         self.meta.await_closed_elsewhere(&to.dir).await?;
         if let Some(former) = self.recovery.was_renamed(&request) {

@@ -65,7 +65,6 @@ impl Edits {
         if source.parent.id != at.dir.id && self.meta.ownership.permissions(&inode.attr()) & 0o222 == 0 {
             return Err(Error::new(Kind::NotPermitted, "a bucket cannot share a file between directories"));
         }
-        self.io.close_left(inode).await;
         self.writes.upload_ahead(Ahead::All, Some((&source.parent, &source.name))).await?;
         self.meta.await_closed_elsewhere(&at.dir).await?;
         // The link only reads the file. An exclusive lease would publish another mount's draft.

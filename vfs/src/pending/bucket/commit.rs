@@ -17,13 +17,11 @@
 //! which looks like a conflict. To recognize its own object, each attempt puts a unique *mark* in
 //! the object's metadata.
 
-use super::append::is_rejection;
 use super::drafts::failed_draft;
-use super::file::{Base, Changes, FileInner, Layers, ObjectHandle, Presence, Save, parts_lost};
+use super::file::{Base, Changes, FileInner, Layers, ObjectHandle, Presence};
 use super::layout::{PUT_BYTES_MAX, PartLayout};
-use super::ledger::Upload;
-use super::offers::{Proof, describe};
-use super::store::check_deleted;
+use super::offers::Proof;
+use super::save::Save;
 use super::stream::StreamingUpload;
 use super::written::KnownRanges;
 use super::{Core, absent_is_none, meta};
@@ -31,27 +29,20 @@ use crate::errors::is_gone;
 use crate::pending::copy_name;
 use crate::pending::extents::DirtyExtents;
 use bytes::Bytes;
-use efc_backend::objects::{Condition, MARK, Metadata, UploadedPart};
-use efc_backend::upload::CONCURRENT_COPIES;
+use efc_backend::objects::{Condition, Metadata};
 use efc_common::events::{self, EventKind};
 use efc_common::limit::Reservation;
+use efc_common::metrics::counter;
 use efc_common::node::Node;
 use efc_common::order::Class;
 use efc_common::{Error, Kind, Result};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::TryStreamExt;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The number of parts that one commit assembles concurrently.
-pub(super) const CONCURRENT_PARTS: usize = 8;
 /// The most attempts to save a conflict copy. An attempt fails if the other writer replaces its
 /// object again while we read or copy it.
 const COPIES_MAX: usize = 8;
-
-/// Returns whether the store says that an upload has been completed or aborted.
-pub(super) fn is_upload_gone(e: &Error) -> bool {
-    e.context("code") == Some("NoSuchUpload")
-}
 
 impl ObjectHandle {
     /// Uploads all changes to the store. Does nothing if the file is clean. This publishes a draft
@@ -61,7 +52,7 @@ impl ObjectHandle {
             return Ok(());
         }
         // A caller that commits a draft has no other way to go on.
-        inner.finish_save();
+        inner.save = inner.save.finished();
         if self.core.conflicts.is_false_marker(inner) {
             return Err(self.set_aside(inner, "unordered", "a file that was closed earlier has lost its name").await);
         }
@@ -73,10 +64,13 @@ impl ObjectHandle {
         let unchanged = if inner.changes.has_content() { None } else { inner.base.clone() };
         let upload = async {
             let stored = self.core.store(inner).await;
-            if stored.as_ref().is_err_and(|e| e.is(Kind::Conflict)) && self.core.adopt_attempt(inner, &earlier).await? {
+            if !stored.as_ref().is_err_and(|e| e.is(Kind::Conflict)) {
+                return stored;
+            }
+            if self.core.adopt_attempt(inner, &earlier).await? {
                 return self.core.store(inner).await;
             }
-            stored
+            self.core.append_to_remains(inner).await?.map_or(stored, Ok)
         };
         let stored = self.core.unless_uploaded(&self.state, Box::pin(upload)).await;
         let had_failed =
@@ -209,6 +203,7 @@ impl ObjectHandle {
         }
         match saved {
             Ok(_) => {
+                counter!("efc_conflict_files_total").increment(1);
                 let e = inner.conflict(why);
                 tracing::warn!(key = %key.escape_ascii(), "{e}");
                 e
@@ -291,6 +286,11 @@ fn gone_is_conflict(e: Error) -> Error {
 }
 
 impl FileInner {
+    /// Returns whether the file's users may get the bytes of another object with its key.
+    pub(super) fn may_read(&self, theirs: &Metadata) -> bool {
+        theirs.mode.is_none() || meta::is_alike(&self.metadata, theirs)
+    }
+
     /// Returns the extents and the base that the file has on top of the other writer's object.
     ///
     /// The ranges that this mount has not written came from the old base, which the other writer
@@ -302,8 +302,7 @@ impl FileInner {
         if self.changes.has_foreign_base() {
             return (extents, self.base.clone());
         }
-        let may_read = |m: &Metadata| m.mode.is_none() || meta::is_alike(&self.metadata, m);
-        let theirs = theirs.filter(|(_, m)| self.extents.needs_base() && may_read(m)).map(|(node, _)| node);
+        let theirs = theirs.filter(|(_, m)| self.extents.needs_base() && self.may_read(m)).map(|(node, _)| node);
         extents.rebase(theirs.map_or(0, |node| node.attr.size));
         (extents, theirs.map(Base::of))
     }
@@ -381,20 +380,7 @@ impl Core {
     async fn put_file(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
         self.abort_upload(inner).await;
         let metadata = self.mark(inner);
-        let put = async |condition: &Condition| {
-            self.put(inner.layers(), &inner.locator, &metadata, condition, inner.is_opened_to_append).await
-        };
-        match condition {
-            // Another program may have removed the log before it was opened. That is no conflict,
-            // because the `open` would have made a new one.
-            Condition::Version(version) if self.trusts_base(inner) => {
-                match put(&Condition::VersionIfPresent(version.clone())).await {
-                    Err(e) if e.is(Kind::Conflict) => put(&Condition::Absent).await,
-                    stored => stored,
-                }
-            }
-            _ => put(condition).await,
-        }
+        self.put(inner.layers(), &inner.locator, &metadata, condition, inner.is_opened_to_append).await
     }
 
     /// Returns the metadata for a new attempt, and journals its mark in case this process crashes.
@@ -472,245 +458,5 @@ impl Core {
         let node = self.store.objects.complete(key, &begun.upload.id, &parts, &Condition::Absent).await?;
         self.ledger.forget(&begun.upload);
         Ok(node)
-    }
-
-    /// Commits the file as a multipart upload, and returns the new object.
-    ///
-    /// Usually this opens an upload or continues the one that `stream` has begun, sends the missing
-    /// parts, and *completes* it. Completion is the request that creates the object. The loop
-    /// recovers from three failures:
-    ///
-    /// 1. The store completes the upload, but the reply is lost or this process dies. A second
-    ///    completion then fails, because the upload is gone or `condition` no longer holds.
-    ///    [`Core::find_completion`] recognizes our own object by its mark.
-    /// 2. This mount stalls, so another mount takes it for dead and aborts the upload (see
-    ///    `ledger`). All parts are sent again in a new upload.
-    /// 3. A part is sent, rewritten and sent again, and the first request reaches the store last.
-    ///    The store then has the old bytes, and rejects our ETag with `InvalidPart`.
-    ///
-    /// Failures 2 and 3 share a single retry.
-    ///
-    /// # Errors
-    /// Returns [`Kind::Conflict`] or [`Kind::Stale`] if another writer has changed the object, and
-    /// [`parts_lost`] if released parts cannot be recovered. Passes on the store's other errors.
-    async fn upload(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
-        let mut condition = condition.clone();
-        let mut may_repeat = true;
-        // Ask before the loop, because `end_upload` turns released parts into ranges of the base.
-        let is_all_new = !inner.extents.needs_base();
-        let has_released = inner.extents.has_released();
-        // `given` is the metadata that the store has given the object.
-        let (mut given, node) = loop {
-            let mut failed = None;
-            // If an earlier attempt has sent the completion, find out its result before sending
-            // more.
-            if !inner.may_be_complete() {
-                let layout = if inner.stream.is_none() { self.layout_of_growth(inner).await? } else { None };
-                self.open_upload(inner, layout, true).await?;
-                match self.complete_upload(inner, &condition).await {
-                    Ok(node) => break (self.end_upload(inner, &node), node),
-                    Err(e) => failed = Some(e),
-                }
-            }
-            let is_gone = failed.as_ref().is_some_and(is_upload_gone);
-            // Our own earlier completion would explain a missing upload or a conflict. `failed` is
-            // `None` if the step above was skipped.
-            let is_in_doubt = is_gone || failed.as_ref().is_none_or(|e| e.is(Kind::Conflict));
-            match (if is_in_doubt { self.find_completion(inner).await? } else { None }, failed) {
-                // The upload was completed, and the object has the file's current content.
-                (Some((node, Some(given))), _) => break (given, node),
-                // It was completed, but the file has changed since. Replace that object.
-                (Some((node, None)), _) => condition = Condition::Version(node.version),
-                // The earlier completion had no effect, so continue the upload.
-                (None, None) => {}
-                // The upload was aborted, and it had the only copy of the released parts.
-                (None, Some(e)) if is_gone && inner.extents.has_released() => return Err(parts_lost().caused_by(e)),
-                // An outdated part has overwritten its replacement, and we do not know which. Send
-                // all that are still staged again.
-                (None, Some(e)) if e.context("code") == Some("InvalidPart") && std::mem::take(&mut may_repeat) => {
-                    inner.doubt_staged_parts();
-                }
-                (None, Some(e)) if e.context("code") == Some("InvalidPart") && inner.extents.has_released() => {
-                    return Err(parts_lost().caused_by(e));
-                }
-                (None, Some(e)) => {
-                    self.restart_upload(inner).await;
-                    // Only an aborted upload is retried here. Staging and the base still have all
-                    // of its bytes.
-                    if !is_gone {
-                        return Err(e);
-                    }
-                    if !std::mem::take(&mut may_repeat) {
-                        // The caller would take "not found" for another writer's change to the
-                        // base.
-                        return Err(Error::new(Kind::Unavailable, "the upload keeps being aborted").caused_by(e));
-                    }
-                }
-            }
-        };
-        // An object gets the metadata that its upload began with. If the file's metadata has
-        // changed since, as after a `chmod`, the object must be copied onto itself to update it.
-        inner.metadata.forget_content(is_all_new);
-        given.other.remove(MARK);
-        let wanted = inner.metadata.clone();
-        let late = Metadata { mtime: wanted.mtime, ..given.clone() };
-        if given.mtime.is_none() && wanted.mtime == inner.changed && late == wanted {
-            // Only the time of the last write is missing. The store's own timestamp is close
-            // enough, so skip the copy.
-            inner.metadata.mtime = None;
-        } else if given != wanted {
-            let ours = Condition::Version(node.version.clone());
-            match self.copy_from(inner, (&node.locator, &node.version), &ours).await {
-                // The file was stored, and has been replaced since. Its released parts are gone
-                // with it, so a conflict file could not be whole.
-                Err(e) if has_released && (e.is(Kind::Conflict) || is_gone(&e)) => {}
-                copied => return copied,
-            }
-        }
-        Ok(node)
-    }
-
-    /// Returns a layout of two parts for a file that has only been appended to. The store copies
-    /// the old bytes as the first part, so only the new bytes are uploaded.
-    ///
-    /// Returns `None` if the file or the store does not allow that. Only OSS accepts a first part
-    /// as small as a typical log file. Elsewhere, one PUT is quicker while it suffices.
-    async fn layout_of_growth(&self, inner: &FileInner) -> Result<Option<PartLayout>> {
-        let Some((kept, layout)) = inner.added().and_then(|r| Some((r.start, PartLayout::for_growth(r)?))) else {
-            return Ok(None);
-        };
-        let limits = self.store.limits().await?;
-        let needs_parts = limits.append || inner.extents.size() > PUT_BYTES_MAX;
-        Ok((needs_parts && limits.compose && kept >= limits.part_bytes_min).then_some(layout))
-    }
-
-    /// Checks whether a completion whose reply we never got has created the object. It has if the
-    /// object carries the upload's mark.
-    ///
-    /// If so, makes that object the file's base and returns it. The metadata comes with it only if
-    /// the object has the file's current content, so `None` there calls for another commit.
-    pub(super) async fn find_completion(&self, inner: &mut FileInner) -> Result<Option<(Node, Option<Metadata>)>> {
-        let Some(stream) = &mut inner.stream else { return Ok(None) };
-        let size = inner.extents.size();
-        let mark = Vec::from_iter(stream.metadata.other.get(MARK).cloned());
-        let Some((node, _)) = self.store.objects.made_by(&inner.locator, &mark).await? else {
-            stream.may_be_complete = false;
-            return Ok(None);
-        };
-        let is_same = node.attr.size == size && stream.layout.parts(size).all(|(number, _)| stream.has(number));
-        let given = self.end_upload(inner, &node);
-        self.record_now(inner);
-        Ok(Some((node, is_same.then_some(given))))
-    }
-
-    /// Forgets the completed upload, and makes its object `node` the file's base. Released parts
-    /// are read from that object from now on. Returns the metadata that the upload began with.
-    fn end_upload(&self, inner: &mut FileInner, node: &Node) -> Metadata {
-        inner.base = Some(Base::of(node));
-        inner.changes.take_own_base();
-        inner.extents.find_released_in_base();
-        let stream = inner.stream.take().inspect(|stream| self.ledger.forget(&stream.upload));
-        stream.map(|stream| stream.metadata.clone()).unwrap_or_default()
-    }
-
-    /// Sends the parts that the store lacks, and completes the upload.
-    async fn complete_upload(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
-        let size = inner.extents.size();
-        let layout = inner.stream.as_ref().ok_or_else(parts_lost)?.layout;
-        // Parts that are in staging go out in background tasks. The `others` need bytes of the
-        // base, or are holes.
-        let mut sending = Vec::new();
-        let mut others = Vec::new();
-        for (number, range) in layout.parts(size) {
-            match self.send_part(inner, number, range.clone()).await {
-                true => sending.push(number),
-                false => others.push((number, range)),
-            }
-        }
-        let stream = inner.stream.as_ref().ok_or_else(parts_lost)?;
-        for part in self.upload_parts(inner.layers(), &stream.upload, others).await? {
-            stream.add(part);
-        }
-        let stream = inner.stream.as_mut().ok_or_else(parts_lost)?;
-        for number in sending {
-            stream.wait_for(number).await?;
-        }
-        let id = stream.upload.id.clone();
-        let done = stream.receipts();
-        if !done.iter().map(|part| part.number).eq(layout.parts(size).map(|(number, _)| number)) {
-            return Err(Error::new(Kind::Cancelled, "an upload lacks parts"));
-        }
-        // If this process dies during the request, its successor must look for the object before it
-        // sends more parts.
-        stream.may_be_complete = true;
-        self.record_now(inner);
-        let node = self.store.objects.complete(&inner.locator, &id, &done, condition).await?;
-        inner.parts = describe(layout.parts(size), &done);
-        Ok(node)
-    }
-
-    /// Uploads the `parts` of `content`, each given by its number and its range.
-    async fn upload_parts(
-        &self,
-        content: Layers<'_>,
-        upload: &Upload,
-        parts: Vec<(u32, Range<u64>)>,
-    ) -> Result<Vec<UploadedPart>> {
-        let limits = self.store.limits().await?;
-        let zeros = self.store.upload_zero_object(content.extents, &parts).await?;
-        let mut copied = Vec::new();
-        let mut assembled = Vec::new();
-        for (number, range) in parts {
-            let compose = limits.compose && (range.end - range.start >= limits.part_bytes_min);
-            let list = if compose && content.extents.is_base(&range) { &mut copied } else { &mut assembled };
-            list.push(self.part(content, upload, number, range, compose, zeros.as_ref()));
-        }
-        let copied = stream::iter(copied).buffer_unordered(CONCURRENT_COPIES);
-        let assembled = stream::iter(assembled).buffer_unordered(CONCURRENT_PARTS);
-        let mut sent: Result<Vec<UploadedPart>> = stream::select(copied, assembled).try_collect().await;
-        if let Ok(parts) = &mut sent {
-            parts.sort_by_key(|part| part.number);
-        }
-        if let Some(zeros) = zeros {
-            check_deleted(self.store.objects.delete(&[zeros.locator]).await?)?;
-        }
-        sent
-    }
-
-    /// Uploads one part.
-    ///
-    /// The store copies an unchanged part from the base if `compose` is set, and a hole from the
-    /// object `zeros`. Any other part is assembled in memory and sent.
-    async fn part(
-        &self,
-        content: Layers<'_>,
-        upload: &Upload,
-        number: u32,
-        range: Range<u64>,
-        compose: bool,
-        zeros: Option<&Node>,
-    ) -> Result<UploadedPart> {
-        if let Some(base) = content.base
-            && compose
-            && content.extents.is_base(&range)
-        {
-            let from = (&base.locator, &base.version);
-            match self.store.objects.part_copy(&upload.locator, &upload.id, number, from, range.clone()).await {
-                // Not every kind of object can be copied, but its bytes can be uploaded again.
-                Err(e) if is_rejection(&e) => {}
-                copied => return copied,
-            }
-        }
-        let len = range.end - range.start;
-        let is_hole = content.extents.is_hole(&range);
-        if is_hole
-            && let Some(zeros) = zeros
-            && let Some(part) = self.store.part_of_zeros(&upload.locator, &upload.id, number, zeros, len).await?
-        {
-            return Ok(part);
-        }
-        let _permit = if is_hole { None } else { Some(self.reserve_upload(len).await) };
-        let body = content.read(self, range).await?;
-        self.store.objects.part(&upload.locator, &upload.id, number, body.into()).await
     }
 }

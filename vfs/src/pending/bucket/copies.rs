@@ -14,8 +14,9 @@
 
 use super::Core;
 use super::append::is_rejection;
-use super::commit::CONCURRENT_PARTS;
-use super::file::{Base, Changes, FileInner, ObjectHandle, Save};
+use super::file::{Base, Changes, FileInner, ObjectHandle};
+use super::save::Save;
+use super::upload::CONCURRENT_PARTS;
 use crate::pending::extents::DirtyExtents;
 use bytes::Bytes;
 use efc_backend::objects::{Body, Condition, Metadata};
@@ -66,7 +67,7 @@ impl ObjectHandle {
         // With write-back, the copy below reaches the store at once.
         self.before_change().await?;
         self.core.commit_ahead(None, self.state.lane(), super::Ahead::Large, None).await?;
-        let mut inner = self.lock_loaded().await?;
+        let mut inner = self.lock_to_write(|_| false).await?;
         if from.end < size || inner.extents.size() > 0 || inner.is_removed() {
             return Err(unsupported());
         }

@@ -9,9 +9,10 @@
 //! and freed only after [`DirtyJournal::commit`] has published the removal of its record. The
 //! exception is a file that can no longer be restored anyway.
 
-use super::file::{Base, Changes, FILE_BYTES_MAX, FileInner, Presence, Save};
+use super::file::{Base, Changes, FILE_BYTES_MAX, FileInner, Presence};
 use super::layout::PartLayout;
 use super::removals::Removal;
+use super::save::Save;
 use super::staging::{StagedLocation, Staging};
 use super::stream::StreamingUpload;
 use super::{Core, split};
@@ -121,7 +122,8 @@ impl DirtyJournal {
         }
     }
 
-    /// Records a write to `range`. Returns false if the caller must record the full state instead.
+    /// Records a write to `range`, which only extends the file if it is empty. Returns false if the
+    /// caller must record the full state instead.
     pub(super) fn record_write(&self, inner: &FileInner, range: &Range<u64>) -> bool {
         let Some(time) = inner.changed else { return false };
         let _changing = self.journal.changing();
@@ -135,6 +137,9 @@ impl DirtyJournal {
         journal::apply_write(&mut written.header, range, time);
         written.header.extents.clear();
         written.extents.write(range.clone());
+        if range.end > written.extents.size() {
+            _ = written.extents.truncate(range.end);
+        }
         true
     }
 
@@ -277,7 +282,7 @@ impl FileInner {
             attempts: record.attempts.clone(),
             secrets: rand::random(),
             parts: Vec::new(),
-            is_opened_to_append: false,
+            is_opened_to_append: record.is_opened_to_append,
             set_aside: record.set_aside.clone(),
             edition: edition(),
         };
@@ -331,6 +336,7 @@ fn head(inner: &FileInner) -> state::DirtyFile {
         set_aside: inner.set_aside.clone(),
         attempts: inner.attempts.clone(),
         save: wire_save(inner),
+        is_opened_to_append: inner.is_opened_to_append,
         slot: inner.staging.slot(),
         upload: inner.stream.as_ref().map(|stream| wire_upload(inner.number, stream)),
         ..state::DirtyFile::default()
@@ -355,7 +361,7 @@ fn changes(record: &state::DirtyFile) -> Changes {
 fn save(record: &state::DirtyFile) -> Save {
     match &record.save {
         None => Save::None,
-        Some(save) if !save.is_finished => Save::Begun { former_bytes: save.former_bytes },
+        Some(save) if !save.is_finished => Save::Begun { former_bytes: save.former_bytes, is_binary: !save.may_be_log },
         Some(_) if record.removed => Save::Failed,
         Some(_) => Save::Finished,
     }
@@ -364,10 +370,12 @@ fn save(record: &state::DirtyFile) -> Save {
 fn wire_save(inner: &FileInner) -> Option<state::dirty_file::Save> {
     match inner.save {
         Save::None => None,
-        Save::Begun { former_bytes } => Some(state::dirty_file::Save { former_bytes, is_finished: false }),
+        Save::Begun { former_bytes, is_binary } => {
+            Some(state::dirty_file::Save { former_bytes, is_finished: false, may_be_log: !is_binary })
+        }
         // The record of a removed file would say that it has failed.
         Save::Finished if inner.is_removed() => None,
-        Save::Finished | Save::Failed => Some(state::dirty_file::Save { former_bytes: None, is_finished: true }),
+        Save::Finished | Save::Failed => Some(state::dirty_file::Save { is_finished: true, ..Default::default() }),
     }
 }
 

@@ -11,13 +11,15 @@ mod handle;
 mod states;
 
 pub(super) use handle::ObjectHandle;
-pub(super) use states::{Changes, Presence, Save};
+pub(super) use states::{Changes, Presence};
 
 use super::holes::zeros;
 use super::meta::{self, now};
+use super::save::Save;
 use super::staging::Staging;
 use super::stream::{Spare, StreamingUpload};
 use super::{Core, split};
+use crate::content_kind::ContentKind;
 use crate::errors::gone_is_stale;
 use crate::pending::extents::{ContentRange, DirtyExtents};
 use crate::pending::{Lane, SaveProgress, edition};
@@ -85,7 +87,7 @@ pub(super) struct FileInner {
     pub(super) secrets: [[u8; 16]; 2],
     /// The parts of the latest upload, until the workers have been offered them.
     pub(super) parts: Vec<efc_proto::data::Part>,
-    /// Whether the file was opened with `O_APPEND`. The journal omits this hint.
+    /// Whether any of its writers has opened the file with `O_APPEND`.
     pub(super) is_opened_to_append: bool,
     /// Why the file was saved under another name or discarded. The next `fsync` or `close` reports
     /// this and clears it.
@@ -445,12 +447,20 @@ impl FileInner {
         Ok(())
     }
 
+    /// Returns whether this `size` only adds a hole to a file that has staged content already.
+    fn is_extended_by(&self, size: u64) -> bool {
+        matches!(self.changes, Changes::Staged { .. }) && (1..size).contains(&self.extents.size())
+    }
+
     fn resize(&mut self, size: u64) {
         let old = self.extents.size();
         let freed = self.extents.truncate(size);
         self.staging.free(freed);
         self.stream.as_ref().inspect(|stream| stream.invalidate(old.min(size)..old.max(size)));
         self.touch();
+        if size > old {
+            self.save = self.save.knowing(ContentKind::Binary);
+        }
         if size == 0 && !self.changes.has_foreign_base() {
             self.changes = Changes::Staged { has_only_grown: true };
         }
@@ -489,7 +499,11 @@ impl Layers<'_> {
 
 pub(super) fn parts_lost() -> Error {
     let text = "the file did not fit into `staging_size`, and the upload that held the rest is gone; remove it and write it again";
-    Error::new(Kind::Io, text)
+    Error::new(Kind::Io, text).with("parts", "lost")
+}
+
+pub(super) fn is_parts_lost(e: &Error) -> bool {
+    e.context("parts").is_some()
 }
 
 pub(super) fn too_large() -> Error {

@@ -12,7 +12,7 @@
 //! commit sends them again if any of this fails.
 
 use super::Core;
-use super::file::{FileInner, Save};
+use super::file::FileInner;
 use super::meta;
 use super::prepared::UploadGuard;
 use super::stream::StreamingUpload;
@@ -120,7 +120,7 @@ impl Core {
     /// rename would otherwise take it for a commit, and publish half a file under the new name.
     pub(super) async fn undo_interrupted_move(&self, inner: &mut FileInner) -> Result<()> {
         // A commit finishes the save before it completes an upload, so only a move leaves this.
-        let was_moving = inner.may_be_complete() && matches!(inner.save, Save::Begun { .. }) && inner.base.is_none();
+        let was_moving = inner.may_be_complete() && inner.save.is_begun() && inner.base.is_none();
         if !was_moving {
             return Ok(());
         }

@@ -7,10 +7,11 @@
 //! Removing a file does not fail if the object is already gone.
 
 use super::entries::{conflict_is_exists, exists};
-use super::file::{FileInner, FileState, ObjectHandle, Presence, Save};
+use super::file::{FileInner, FileState, ObjectHandle, Presence};
 use super::locked::is_locked;
 use super::offers::Proof;
 use super::rename_gate::RenameGuard;
+use super::save::Save;
 use super::{Core, Rename, Replaces, absent_is_none, meta, split};
 use crate::errors::is_gone;
 use bytes::Bytes;
@@ -253,6 +254,7 @@ impl Core {
     ) -> Result<Node> {
         let Rename { from, to, mode, replaces, .. } = rename;
         let no_replace = mode == RenameMode::NoReplace;
+        Box::pin(moved.keep_link_through_rename(to)).await?;
         let replaced = self.open_handle(target);
         // Lock both files in key order to avoid deadlocks.
         let (mut inner, mut old) = if source < target {
@@ -279,7 +281,7 @@ impl Core {
             Replaces::Current if inner.base.is_none() => current_state(self, target, &old).await?,
             _ => Condition::Any,
         };
-        let is_unsaved = matches!(inner.save, Save::Begun { .. }) && inner.base.is_none();
+        let is_unsaved = inner.save.is_begun() && inner.base.is_none();
         let former = match is_unsaved && !matches!(condition, Condition::Absent) {
             true => self.store.objects.head(target).await.ok(),
             false => None,
@@ -287,8 +289,8 @@ impl Core {
         let moving = self.move_file(&moved, &mut inner, target, condition, is_current, rename);
         self.unlink_with(&replaced, &mut old, moving).await?;
         self.mark_removed(&replaced, &mut old);
-        if is_unsaved {
-            inner.save = Save::Begun { former_bytes: former.map(|(node, _)| node.attr.size) };
+        if is_unsaved && let Save::Begun { former_bytes, .. } = &mut inner.save {
+            *former_bytes = former.map(|(node, _)| node.attr.size);
         }
         inner.dir = to.0.clone();
         inner.name = Bytes::copy_from_slice(to.1);

@@ -239,6 +239,15 @@ impl Entries {
         Ok(())
     }
 
+    /// Waits for a pending removal of `locator`. Amazon refuses to complete an upload that began
+    /// before its key was deleted.
+    ///
+    /// # Errors
+    /// See [`Entries::finish_removals`].
+    pub(super) async fn finish_removal_of(&self, locator: &Bytes) -> Result<()> {
+        if self.removals.find(locator).is_some() { self.finish_removals().await } else { Ok(()) }
+    }
+
     /// Gives up all pending removals, as if the store had refused them.
     pub(super) fn abandon_removals(&self) {
         let pending = Vec::from_iter(self.removals.queue.lock().pending.values().cloned());

@@ -10,11 +10,11 @@
 //! upload.
 
 use super::Core;
-use super::commit::is_upload_gone;
 use super::dirty_journal::DirtyJournal;
 use super::file::{FileInner, ObjectHandle};
 use super::layout::{PUT_BYTES_MAX, PartLayout};
 use super::ledger::Upload;
+use super::upload::is_upload_gone;
 use crate::pending::extents::ContentRange;
 use bytes::{Bytes, BytesMut};
 use efc_backend::objects::{Metadata, UploadId, UploadedPart};
@@ -296,6 +296,7 @@ impl Core {
                 stream.layout.grows = Some(self.store.takes_longer_parts().await?);
             }
             None if !inner.extents.has_released() => {
+                self.entries.finish_removal_of(&inner.locator).await?;
                 let metadata = inner.begin_upload(is_written);
                 let upload = self.ledger.begin(&inner.locator, &metadata).await?;
                 let layout = layout.unwrap_or(PartLayout::for_size(size));
@@ -356,6 +357,7 @@ impl Core {
                 if !core.takes_streams().await? {
                     return Ok(None);
                 }
+                core.entries.finish_removal_of(&locator).await?;
                 core.ledger.begin(&locator, &metadata).await.map(Some)
             });
             let unwanted = match timeout(BEGIN_PATIENCE, &mut upload).await {

@@ -191,6 +191,7 @@ impl ChangeLog for ObjectTree {
     fn quirks(&self) -> Quirks {
         Quirks {
             identifies_by_key: true,
+            publishes_on_close: true,
             ignores_name_conflicts: true,
             implies_directories: true,
             has_exact_versions: true,
@@ -218,6 +219,12 @@ impl ChangeLog for ObjectTree {
         }
     }
 
+    async fn settle_kind(&self, file: &dyn OpenFile) {
+        if let Some(open) = file.as_any().downcast_ref::<ObjectHandle>() {
+            open.settle_kind().await;
+        }
+    }
+
     async fn fail_save(&self, file: &dyn OpenFile, failure: Failure) -> Option<Amount> {
         file.as_any().downcast_ref::<ObjectHandle>()?.fail_save(failure).await
     }
@@ -235,7 +242,7 @@ impl ChangeLog for ObjectTree {
     }
 
     async fn reopen_own(&self, locator: &Bytes) -> Result<Option<Arc<dyn OpenFile>>> {
-        // If another program has removed the object, only a whole log can take its place.
+        // Otherwise the flush would have to ask the store for the old bytes anyway.
         if !self.core.written.is_in_memory(locator) {
             return Ok(None);
         }
@@ -277,6 +284,7 @@ impl ChangeLog for ObjectTree {
         }
         let is_dirty = || self.core.file(file).is_some_and(|f| f.is_dirty());
         let cached = |version: &Bytes| self.core.entries.cached(file, version);
+        self.core.entries.finish_removal_of(&target).await.ok()?;
         let prepared = self.core.prepared.prepare_copy(file, target, is_dirty, cached).await;
         let prepared = prepared.inspect_err(|e| tracing::debug!(error = %e, "cannot prepare a rename")).ok()??;
         Some(Box::new(prepared))

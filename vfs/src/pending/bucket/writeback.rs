@@ -115,13 +115,6 @@ impl Core {
         has_room
     }
 
-    /// Queues a dirty file for a background commit, even without write-back.
-    pub(super) fn commit_soon(self: &Arc<Self>, state: &Arc<FileState>) {
-        if !self.commit_later(state) {
-            self.enqueue(state, Duration::ZERO);
-        }
-    }
-
     /// Queues the dirty files of the previous mount process, if write-back is on.
     ///
     /// The journal does not say when they were closed. It is safe to put the large files first and

@@ -297,7 +297,7 @@ impl Kernel {
     }
 
     async fn send_write(self: &Arc<Self>, file: &Descriptor, offset: u64, data: Bytes) -> Result<()> {
-        let at = WriteAt { offset, from_cache: false, appends: false, is_sync: false };
+        let at = WriteAt { offset, appends: file.appends, ..WriteAt::default() };
         let fh = file.fh.expect("a handle");
         self.request(|vfs, by| vfs.write(by, file.node.id, fh, at, data.clone()), |_, (), _| ()).await
     }

@@ -1,6 +1,6 @@
 //! Implements the operations on an open object store file. The parent module holds its state.
 
-use super::{FILE_BYTES_MAX, FileInner, FileState, Presence, Save, gone_is_stale, join, too_large};
+use super::{Changes, FILE_BYTES_MAX, FileInner, FileState, Presence, Save, gone_is_stale, join, too_large};
 use crate::pending::bucket::drafts::failed_draft;
 use crate::pending::bucket::meta::{self, now};
 use crate::pending::bucket::xattrs::XattrChange;
@@ -235,14 +235,30 @@ impl ObjectHandle {
         }
     }
 
-    /// Commits a closed draft before a new save discards it, because that save may fail. If the
-    /// store does not take it, or other files must go first, the new save goes ahead.
-    async fn store_finished_save(&self) {
-        let is_finished = self.state.is_dirty() && self.state.inner.lock().await.save == Save::Finished;
-        let is_stuck = self.state.failed.lock().is_some() || self.core.writeback.order.is_blocked(&self.state);
-        if is_finished && !is_stuck {
-            drop(Box::pin(self.store()).await);
+    /// Like `lock_whole`, for a change to the content.
+    ///
+    /// # Errors
+    /// Also fails if the file's save has failed, or if it has another name that would not follow.
+    pub(in crate::pending::bucket) async fn lock_to_write(
+        &self,
+        needs: impl Fn(&FileInner) -> bool,
+    ) -> Result<tokio::sync::MutexGuard<'_, FileInner>> {
+        let mut inner = self.lock_whole(needs).await?;
+        if inner.save == Save::Failed {
+            return Err(failed_draft());
         }
+        self.core.check_unlinked(&mut inner).await?;
+        Ok(inner)
+    }
+
+    /// Makes a file that is being written longer. This costs the same with any number of extents.
+    fn extend(&self, inner: &mut FileInner, size: u64) -> Node {
+        let save = inner.save;
+        inner.resize(size);
+        if inner.save != save {
+            self.core.record(inner);
+        }
+        self.state.publish_write(&self.core, inner, &(size..size))
     }
 
     /// Changes attributes.
@@ -257,7 +273,7 @@ impl ObjectHandle {
     ) -> Result<Node> {
         let begins_save = change.size == Some(0) && !by_path;
         if begins_save {
-            self.store_finished_save().await;
+            self.store_before_save().await?;
         }
         if change.size.is_some() {
             self.before_change().await?;
@@ -265,8 +281,17 @@ impl ObjectHandle {
         if change.size.is_some_and(|size| size > FILE_BYTES_MAX) {
             return Err(too_large());
         }
-        let mut inner =
-            self.lock_whole(|inner| change.size.is_some_and(|size| inner.needs_commit_to_cut(size))).await?;
+        let mut inner = match change.size {
+            Some(size) => self.lock_to_write(|inner| inner.needs_commit_to_cut(size)).await?,
+            None => self.lock_loaded().await?,
+        };
+        if let Some(size) = change.size
+            && *change == (Change { size: Some(size), ..Change::default() })
+            && !by_path
+            && inner.is_extended_by(size)
+        {
+            return Ok(self.extend(&mut inner, size));
+        }
         let defer_to_close = inner.is_dirty() || (!by_path && change.size.is_some());
         let may_delay = meta::sets_only_times(change)
             && xattr.is_none()
@@ -401,9 +426,14 @@ impl OpenFile for ObjectHandle {
         self.before_change().await?;
         let end = offset.checked_add(data.len() as u64).filter(|end| *end <= FILE_BYTES_MAX);
         let range = offset..end.ok_or_else(too_large)?;
-        let mut inner = self.lock_whole(|inner| inner.needs_commit_for(range.clone())).await?;
+        let mut inner = self.lock_to_write(|inner| inner.needs_commit_for(range.clone())).await?;
         let size = inner.extents.size();
-        if size == 0 && inner.begin_save() {
+        let journaled = inner.save;
+        if size == 0 {
+            inner.begin_save();
+        }
+        inner.save = inner.save.written(size, offset, &data);
+        if inner.save != journaled {
             self.core.record(&inner);
         }
         self.stage_or_wait(&mut inner, range.clone(), &range, Some(data)).await?;
@@ -453,7 +483,7 @@ impl OpenFile for ObjectHandle {
         let mut inner = self.state.inner.lock().await;
         inner.is_opened_to_append = appends;
         if appends {
-            inner.finish_save();
+            inner.save = inner.save.finished();
             self.state.publish(&self.core, &inner);
         }
     }
@@ -471,6 +501,17 @@ impl OpenFile for ObjectHandle {
         // Without the lock, a writer could load a new object before the file is marked as removed.
         let mut inner = self.state.inner.lock().await;
         if self.core.trusts_base(&inner) {
+            return Ok(inner.node(&self.core));
+        }
+        if inner.is_opened_to_append && matches!(inner.changes, Changes::Clean) && !inner.is_removed() {
+            // If another program has removed or emptied a log, the next commit begins it anew.
+            let found = absent_is_none(self.core.entries.head(&inner.locator).await)?;
+            let goes_on = |(node, metadata): &(Node, Metadata)| {
+                node.attr.size >= inner.extents.size() || meta::compare(&inner.metadata, metadata).is_proven_same_file()
+            };
+            if let Some((node, metadata)) = found.filter(goes_on) {
+                self.adopt(&mut inner, &node, metadata);
+            }
             return Ok(inner.node(&self.core));
         }
         loop {
@@ -498,7 +539,10 @@ impl OpenFile for ObjectHandle {
         }
         self.before_change().await?;
         let changed = if matches!(how, Allocate::Reserve { .. }) { range.end..range.end } else { range.clone() };
-        let mut inner = self.lock_whole(|inner| inner.needs_commit_for(changed.clone())).await?;
+        let mut inner = self.lock_to_write(|inner| inner.needs_commit_for(changed.clone())).await?;
+        if matches!(how, Allocate::Reserve { keep_size: false }) && inner.is_extended_by(range.end) {
+            return Ok(self.extend(&mut inner, range.end));
+        }
         let size = inner.extents.size();
         if size == 0 {
             inner.begin_save();

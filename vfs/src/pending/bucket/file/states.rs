@@ -1,4 +1,4 @@
-//! The states of a file's content, name and save. `docs/design/writes.md` draws the transitions.
+//! The states of a file's content and name. `docs/design/writes.md` draws the transitions.
 
 use super::Base;
 
@@ -74,20 +74,4 @@ pub(in crate::pending::bucket) enum Presence {
     PerhapsRemoved,
     /// It lives on only for its descriptors.
     Removed,
-}
-
-/// How far a writer has come with replacing a file's whole content. See `drafts`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::pending::bucket) enum Save {
-    /// Nobody is doing that. Any changes build on what the store has.
-    None,
-    /// A writer has begun the file empty, and nothing of it has been published.
-    Begun {
-        /// The size of the object that it will replace.
-        former_bytes: Option<u64>,
-    },
-    /// The file was a draft, and is due to be published.
-    Finished,
-    /// The file was a draft, and will never be published. It counts as removed.
-    Failed,
 }
