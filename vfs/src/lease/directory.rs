@@ -137,6 +137,8 @@ pub(super) struct DirLeases {
     pub(super) lease: Lease,
     /// Files with leases, recalls or guards of their own.
     pub(super) files: BTreeMap<FileKey, Lease>,
+    /// The number of shared guards on the directory's lease that guard all its files too.
+    pub(super) guards_of_all: usize,
     /// The files excluded from the directory's lease. Each exclusion applies to grants up to the
     /// given number.
     pub(super) excluded: BTreeMap<FileKey, GrantNumber>,
@@ -156,6 +158,11 @@ impl DirLeases {
     /// Returns whether the directory's lease is held and covers `file`.
     pub(super) fn has_file(&self, file: &FileKey) -> bool {
         self.lease.held.is_some() && !self.excluded.contains_key(file)
+    }
+
+    /// Returns whether no file is treated apart from the directory.
+    pub(super) fn has_all_files(&self) -> bool {
+        self.excluded.is_empty() && self.files.values().all(|lease| lease.held.is_none() && lease.recall.is_none())
     }
 
     /// Returns since when a usable lease covers `want`, if one does.
@@ -182,7 +189,10 @@ impl DirLeases {
         let add =
             |a: Running, b: Running| Running { shared: a.shared + b.shared, exclusive: a.exclusive + b.exclusive };
         match scope {
-            Scope::File(..) => self.lease(scope).map(|lease| lease.running).unwrap_or_default(),
+            Scope::File(..) => {
+                let own = self.lease(scope).map(|lease| lease.running).unwrap_or_default();
+                add(own, Running { shared: self.guards_of_all, exclusive: 0 })
+            }
             _ => self.busy_files().map(|(_, running)| running).fold(self.lease.running, add),
         }
     }

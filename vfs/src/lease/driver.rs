@@ -272,11 +272,20 @@ impl Leases {
 
     /// Returns a guard if the lease is already held. Never waits or sends a request.
     pub fn try_guard(&self, need: &LeaseSpec) -> Option<LeaseGuard> {
+        self.try_admit(|table, now| table.try_admit(now, need))
+    }
+
+    /// Like [`Leases::try_guard`] for reading the directory `key`. See [`LeaseGuard::has_files`].
+    pub(crate) fn try_guard_listing(&self, key: DirKey) -> Option<LeaseGuard> {
+        self.try_admit(|table, now| table.try_admit_listing(now, key))
+    }
+
+    fn try_admit(&self, admit: impl FnOnce(&mut LeaseTable, Moment) -> Option<LeaseUse>) -> Option<LeaseGuard> {
         let mut inner = self.shared.inner.lock();
         if inner.closed {
             return None;
         }
-        let lease = inner.table.try_admit(self.shared.now(), need)?;
+        let lease = admit(&mut inner.table, self.shared.now())?;
         Some(self.quick_guard(&inner, lease))
     }
 

@@ -62,6 +62,8 @@ pub struct LeaseUse {
     want: LeaseSpec,
     pub(super) since: Tenure,
     generation: u64,
+    /// Whether this guard on a directory is also a shared guard on each of its files.
+    pub(super) has_files: bool,
 }
 
 /// Lease statistics for metrics.
@@ -257,13 +259,23 @@ impl LeaseTable {
         self.use_lease(now, need, since)
     }
 
+    /// Like [`LeaseTable::try_admit`] for reading the directory `key`. If its lease covers all files
+    /// alike, the guard holds for them too.
+    pub fn try_admit_listing(&mut self, now: Moment, key: DirKey) -> Option<LeaseUse> {
+        let need = LeaseSpec::read(key);
+        let guard = self.try_admit(now, &need)?;
+        let dir_leases = self.dirs.get_mut(&DirLeasesKey::of(&need.scope)).filter(|leases| leases.has_all_files());
+        let has_files = dir_leases.map(|leases| leases.guards_of_all += 1).is_some();
+        Some(LeaseUse { has_files, ..guard })
+    }
+
     /// Returns a guard for `need` without checking that a lease covers it.
     pub(super) fn use_lease(&mut self, now: Moment, need: &LeaseSpec, since: Tenure) -> Option<LeaseUse> {
         let dir_leases = self.dirs.get_mut(&DirLeasesKey::of(&need.scope))?;
         dir_leases.count(now, need, true);
         dir_leases.used = now;
         self.running += 1;
-        Some(LeaseUse { want: need.clone(), since, generation: self.generation })
+        Some(LeaseUse { want: need.clone(), since, generation: self.generation, has_files: false })
     }
 
     /// Releases a guard. Returns false if its lease has expired, in which case data read under it
@@ -296,8 +308,17 @@ impl LeaseTable {
         let key = DirLeasesKey::of(&guard.want.scope);
         let Some(dir_leases) = self.dirs.get_mut(&key) else { return false };
         dir_leases.count(now, &guard.want, false);
+        let mut recalled = Vec::new();
+        if guard.has_files {
+            dir_leases.guards_of_all = dir_leases.guards_of_all.saturating_sub(1);
+            let files = dir_leases.files.iter().filter(|(_, lease)| lease.recall.is_some());
+            recalled.extend(files.map(|(file, _)| Scope::File(key.key.clone(), file.clone())));
+        }
         if dir_leases.lease.recall.is_some() {
             self.advance(now, &key.scope(), out);
+        }
+        for file in recalled {
+            self.advance(now, &file, out);
         }
         if let Scope::File(..) = guard.want.scope {
             self.advance(now, &guard.want.scope, out);

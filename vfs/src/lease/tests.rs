@@ -198,6 +198,19 @@ fn one_file_can_be_recalled_from_a_directory_lease() {
 }
 
 #[test]
+fn the_recall_of_a_file_waits_for_a_page_of_its_listing() {
+    let mut s = TableFixture::holding("d", Mode::Shared);
+    let page = s.table.try_admit_listing(s.now, dir("d")).unwrap();
+    assert!(page.has_files);
+    assert_eq!(s.recall(Scope::File(dir("d"), file("a")), 1, false), []);
+    let later = s.table.try_admit_listing(s.now, dir("d")).unwrap();
+    assert!(!later.has_files, "a recalled file needs a guard of its own");
+    let mut effects = Vec::new();
+    assert!(s.table.done(s.now, page, &mut effects));
+    assert!(matches!(effects[..], [Effect::Invalidate { .. }]), "{effects:?}");
+}
+
+#[test]
 fn a_grant_that_arrives_after_its_recall_is_ignored() {
     let mut s = TableFixture::new();
     let (a, scope) = (dir("a/"), Scope::Dir(dir("a/")));

@@ -103,6 +103,12 @@ impl LeaseGuard {
         matches!(&self.kind, GuardKind::Quick(Some(lease)) if lease.since.grants <= grants)
     }
 
+    /// Returns whether this guard on a directory also guards reads of all its files. A page of a
+    /// listing then needs no guard for each of them, which would cost time and fragment the heap.
+    pub(crate) fn has_files(&self) -> bool {
+        matches!(&self.kind, GuardKind::Quick(Some(lease)) if lease.has_files)
+    }
+
     /// Returns the floor of the facts for which such a guard's lease vouches, although they may be
     /// older than the lease. The leader has said that nobody has changed them since.
     pub fn floor(&self) -> Floor {

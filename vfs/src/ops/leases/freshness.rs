@@ -475,10 +475,17 @@ impl Leasing {
         want: &LeaseSpec,
         stamp: Stamp,
     ) -> Option<RequestGuards> {
-        let Some(guard) = leasing.leases.try_guard(want) else { return self.fallback() };
+        self.if_it_vouches(leasing.leases.try_guard(want), stamp)
+    }
+
+    fn if_it_vouches(&self, guard: Option<LeaseGuard>, stamp: Stamp) -> Option<RequestGuards> {
+        let Some(guard) = guard else { return self.fallback() };
+        self.vouches(&guard, stamp).then(|| RequestGuards::from_guard(guard, self.usual))
+    }
+
+    fn vouches(&self, guard: &LeaseGuard, stamp: Stamp) -> bool {
         // A mount that writes may have changed the fact itself since the grant.
-        let vouches = guard.was_held_at(stamp.grants) || !self.namespace.follows() && guard.floor().admits(stamp.asked);
-        vouches.then(|| RequestGuards::from_guard(guard, self.usual))
+        guard.was_held_at(stamp.grants) || !self.namespace.follows() && guard.floor().admits(stamp.asked)
     }
 
     /// Tries to guard a read of an inode without waiting. With leases, its attributes must also be
@@ -559,6 +566,10 @@ impl Leasing {
         if guards.is_uncached() {
             return false;
         }
+        let has_own_key = node.attr.kind == FileKind::Directory || node.attr.nlink > 1;
+        if let Some(of_all) = guards.lease.as_ref().filter(|guard| guard.has_files() && !has_own_key) {
+            return self.vouches(of_all, stamp);
+        }
         let key = leasing.dir(&self.namespace, dir);
         let Ok(want) = key.and_then(|key| leasing.child(&key, name, node)) else { return false };
         self.try_guard_fact(leasing, &want, stamp).map(|own| guards.keep_with(own)).is_some()
@@ -568,7 +579,7 @@ impl Leasing {
     /// with this `stamp`.
     pub(crate) fn try_guard_names_since(&self, dir: &Inode, stamp: Stamp) -> Option<RequestGuards> {
         let Some(leasing) = &self.strict else { return Some(self.ttl_only()) };
-        self.try_guard_fact(leasing, &LeaseSpec::read(leasing.dir(&self.namespace, dir).ok()?), stamp)
+        self.if_it_vouches(leasing.leases.try_guard_listing(leasing.dir(&self.namespace, dir).ok()?), stamp)
     }
 
     /// Returns the lease needed to change the names in a directory.
