@@ -14,7 +14,7 @@ use efc_common::node::FileKind;
 use efc_common::policy::Consistency;
 use efc_common::{Kind, Result};
 use efc_vfs::Config;
-use futures::future::{join_all, join3};
+use futures::future::{join, join_all, join3};
 use std::cell::Cell;
 use tokio::time::timeout;
 
@@ -208,7 +208,9 @@ impl Play {
         let kept = old.data.slice(..one_of(&[0, 0, old.data.len() / 2, old.data.len()]));
         if kept != old.data {
             event!("m{} shortens {at:?}", mount.number);
-            self.world.step(mount, &state(kept.clone()), kernel.resize(&file, kept.len() as u64)).await?;
+            let shortened = state(kept.clone());
+            let shorten = self.world.step(mount, &shortened, kernel.resize(&file, kept.len() as u64));
+            join(shorten, self.load_beside(mount, at)).await.0?;
             pause(&[0, 0, 100]).await;
         }
         let more = self.new_bytes();
@@ -244,6 +246,16 @@ impl Play {
                 2 => mount.kernel.shrink(),
                 _ => self.load(mount, at).await,
             }
+        }
+    }
+
+    /// May begin a load on the mount that is changing the file, with no page in its cache.
+    async fn load_beside(&self, mount: &ModelMount, at: Place) {
+        if rand::random() {
+            let file = mount.kernel.open(at, libc::O_RDONLY).await.expect("open");
+            mount.kernel.reclaim_pages(&file);
+            mount.kernel.close(file).await.expect("close");
+            self.load(mount, at).await;
         }
     }
 
