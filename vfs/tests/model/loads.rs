@@ -108,9 +108,13 @@ impl<'a> Load<'a> {
     /// a read-write mount may tell that of a longer file which this one has just replaced. The
     /// program then meets the end early, as after a truncation.
     fn binding(&self) -> impl Iterator<Item = &Seen> {
-        let all = self.answers.iter().map(|(seen, _)| seen);
-        let has_met_end = self.is_read_write() && all.clone().any(|seen| matches!(seen, Seen::End(_)));
-        all.filter(move |seen| !(has_met_end && matches!(seen, Seen::Size(_))))
+        self.answers.iter().map(|(seen, _)| seen).filter(|seen| self.is_binding(seen))
+    }
+
+    fn is_binding(&self, seen: &Seen) -> bool {
+        let Seen::Size(size) = seen else { return true };
+        let is_earlier_end = |(other, _): &(Seen, _)| matches!(other, Seen::End(end) if end < size);
+        !(self.is_read_write() && self.answers.iter().any(is_earlier_end))
     }
 
     /// Names the rule that the answers break. `was_edited` says that a change in place overlapped.
@@ -118,7 +122,7 @@ impl<'a> Load<'a> {
         if self.answers.is_empty() {
             return Ok(());
         }
-        if !self.answers.iter().all(|(seen, allowed)| seen.fits(&Vec::from_iter(allowed))) {
+        if !self.answers.iter().all(|(seen, allowed)| !self.is_binding(seen) || seen.fits(&Vec::from_iter(allowed))) {
             return Err("what is outdated or made up");
         }
         // An early answer also counts for a later file that would have given the same one.

@@ -201,11 +201,14 @@ impl Metadata {
     }
 
     /// Takes the name at `place` from any other inode that a lookup has made for the same file. The
-    /// two would not see each other's writes. Returns false if that inode is open.
+    /// two would not see each other's writes. Returns false if that inode is open, or if a reader's
+    /// inode has been rebound to its file, while an `open` of it may be on its way.
     fn free_name(&self, leasing: &LeaseContext, inode: &Inode, place: &FoundFile) -> bool {
         let Some(dir) = leasing.dir_at(&self.namespace, &place.dir) else { return true };
+        let had_name = inode.last_dentry().is_some_and(|at| at.parent.id == dir.id && at.name == place.name);
+        let is_rebound = had_name && !self.files.has_writer(inode.id);
         match self.namespace.child(&dir, &place.name).filter(|other| other.id != inode.id) {
-            Some(other) if self.files.is_open(other.id) => return false,
+            Some(other) if is_rebound || self.files.is_open(other.id) => return false,
             Some(other) => {
                 self.namespace.removed(&dir, &place.name, |_, _| None);
                 other.invalidate();

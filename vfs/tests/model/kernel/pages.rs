@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
@@ -203,6 +203,8 @@ impl Kernel {
             let id = node.id;
             let pages = Arc::new(Mutex::new(pages));
             let requested = pages.clone();
+            let is_resent = Arc::new(AtomicBool::new(false));
+            let was_resent = is_resent.clone();
             let apply = move |kernel: &Kernel, data: Vec<Bytes>, _: u64| {
                 let mut data = data.concat();
                 event!("    m{} gets {} of {} bytes at {}", kernel.mount, data.len(), at.size, at.offset);
@@ -210,7 +212,9 @@ impl Kernel {
                     // A reply with attributes passes no gate. It has the true size, unless the file
                     // was truncated again and the mount does not know that yet.
                     let has_got_attributes = node.attr.lock().replied > sent;
-                    let is_protected = has_several_pages || is_repetition && !has_got_attributes;
+                    // A successor does not know which READs its predecessor has refused.
+                    let is_expected = is_repetition && !was_resent.load(Relaxed);
+                    let is_protected = has_several_pages || is_expected && !has_got_attributes;
                     let padding = kernel.lower_size(&node, at.offset + data.len() as u64, sent, is_protected);
                     data.resize(at.size as usize, padding);
                 }
@@ -219,6 +223,7 @@ impl Kernel {
                 }
             };
             let send = |vfs: &Vfs, by: &Caller| {
+                is_resent.store(by.resent, Relaxed);
                 vfs.read(&Caller { pid: READING_THREAD, ..*by }, id, fh.unwrap_or(0), at, Buffers)
             };
             let filled = if is_last_attempt {
