@@ -45,6 +45,15 @@ fn a_reader_sees_each_change_at_once() {
                 assert_eq!(read(&seen), Ok(content.to_uppercase()));
                 assert_eq!(names(&here.join("run/model")), ["config"]);
             }
+            if kind != "s3" {
+                fs::write(there.join("first"), "1234").expect("write");
+                fs::hard_link(there.join("first"), there.join("second")).expect("link");
+                for content in ["a longer one", "no"] {
+                    assert!(names(&here).len() == 3 && ["first", "second"].iter().all(|n| read(&here.join(n)).is_ok()));
+                    fs::write(there.join("second"), content).expect("write");
+                    assert_eq!(fs::metadata(here.join("second")).expect("stat").len(), content.len() as u64);
+                }
+            }
             fs::set_permissions(there.join("run"), Permissions::from_mode(0o700)).expect("chmod");
             assert_eq!(fs::metadata(here.join("run")).expect("stat").permissions().mode() & 0o777, 0o700);
             fs::rename(there.join("run/model"), there.join("run/best")).expect("rename");
@@ -118,10 +127,10 @@ fn a_reader_outlasts_the_masters_and_catches_up_when_they_return() {
         let path = writer.path.join("warm/f");
         within(TIMEOUT, move || replace(&path, content.as_bytes()));
     };
-    save("later");
-    wait_for("the reader's new session", SOON, || Ok(seen("warm") == "later")).expect("catch up");
-    save("latest");
-    assert_eq!(seen("warm"), "latest");
+    for content in ["later", "latest"] {
+        save(content);
+        assert_eq!(seen("warm"), content);
+    }
     reader.unmount().expect("unmount");
     writer.finish(&[]).expect("log");
 }

@@ -580,10 +580,7 @@ impl LeaseDriver {
             LinkEvent::Opened { session, incarnation, welcome, sent, resumed } => {
                 inner.session = Some((session, incarnation));
                 inner.unreachable_since = None;
-                if std::mem::take(&mut inner.has_fallen_back) {
-                    let cache = self.cache.clone();
-                    self.tasks.spawn(async move { cache.invalidate_all().await });
-                }
+                let has_fallen_back = std::mem::take(&mut inner.has_fallen_back);
                 if let Some(keep) = &self.keep {
                     keep(session, incarnation);
                 }
@@ -596,14 +593,27 @@ impl LeaseDriver {
                     self.locks.lost();
                 }
                 self.locks.opened(incarnation);
-                if resumed {
-                    // A new leader waits for every surviving session to reclaim (report) its
-                    // leases. A new incarnation holds no leases, so it reports only its locks.
-                    let request = RequestId(0);
-                    let term = welcome.term;
+                // A new leader waits for every surviving session to reclaim (report) its leases. A
+                // new incarnation holds no leases, so it reports only its locks.
+                let request = RequestId(0);
+                let term = welcome.term;
+                let driver = self.clone();
+                let reclaim = move || {
                     let message =
                         LeaseRequest::Reclaim { request, term, claims: vec![], part: 0, parts: 1, locks: vec![] };
-                    self.locks.send_with_locks(incarnation, message);
+                    if resumed {
+                        driver.locks.send_with_locks(incarnation, message);
+                    }
+                };
+                if has_fallen_back {
+                    // Writers must wait until nothing is left that was cached without leases.
+                    let cache = self.cache.clone();
+                    self.tasks.spawn(async move {
+                        cache.invalidate_all().await;
+                        reclaim();
+                    });
+                } else {
+                    reclaim();
                 }
                 inner.table.set_timings(welcome.times());
                 Event::SessionUp { incarnation, term: welcome.term, sent: self.moment(sent) }

@@ -71,7 +71,8 @@ impl Vfs {
             }
             let guards = s.meta.guard_lookup(&dir, &name).await?;
             let mut found = s.meta.look_up(&dir, &name, &guards).await?;
-            if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.stamp) {
+            s.leasing.guard_link(&guards, found.node.as_ref()).await;
+            if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.node.as_ref(), found.stamp) {
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
             }
             for _ in 0..VERSIONS_MAX {

@@ -458,14 +458,27 @@ impl Leasing {
         Ok(Some(LeaseSpec::read_file(dir, FileKey::new(name.clone())?)))
     }
 
-    /// Returns whether the result of a lookup with this `stamp` still names the latest version.
-    /// False means that another mount may have written to the file.
-    pub(crate) fn is_newest(&self, dir: &Inode, name: &Bytes, stamp: Stamp) -> bool {
-        let Some(leasing) = &self.strict else { return true };
-        match self.version_lease(leasing, dir, name) {
-            Ok(Some(want)) => self.try_guard_fact(leasing, &want, stamp).is_some(),
-            _ => true,
+    /// Returns the lease that covers the version of a hard-linked file on a read-only mount. Its
+    /// writers do not lease the names.
+    fn link_lease(&self, node: Option<&Node>) -> Option<LeaseSpec> {
+        self.of_reader()?.link_key(&node?.attr).ok()?.map(LeaseSpec::read)
+    }
+
+    /// Adds the [`Leasing::link_lease`] of `node` to the guards of its lookup, if that is quick.
+    pub(crate) async fn guard_link(&self, guards: &RequestGuards, node: Option<&Node>) {
+        if let Some(want) = self.link_lease(node)
+            && let Some(own) = self.guard_optional(want).await
+        {
+            guards.keep_with(own);
         }
+    }
+
+    /// Returns whether `node`, which a lookup with this `stamp` has found, is still the latest
+    /// version. False means that another mount may have written to the file.
+    pub(crate) fn is_newest(&self, dir: &Inode, name: &Bytes, node: Option<&Node>, stamp: Stamp) -> bool {
+        let Some(leasing) = &self.strict else { return true };
+        let of_name = self.version_lease(leasing, dir, name).ok().flatten();
+        of_name.into_iter().chain(self.link_lease(node)).all(|want| self.try_guard_fact(leasing, &want, stamp).is_some())
     }
 
     /// Guards the lease `want` if it vouches for a fact with this `stamp`.
@@ -537,8 +550,11 @@ impl Leasing {
     /// Guards the shared lease of the directory at `locator`, so that a request may cache what it
     /// learns there. Returns `None` if the mount is not strict or the lease is slow to come.
     pub(crate) async fn guard_if_quick(&self, locator: &[u8]) -> Option<RequestGuards> {
-        let leasing = self.strict.as_ref()?;
-        let guards = self.wait_for_leases(leasing, vec![LeaseSpec::read(leasing.key_of(locator).ok()?)]);
+        self.guard_optional(LeaseSpec::read(self.strict.as_ref()?.key_of(locator).ok()?)).await
+    }
+
+    async fn guard_optional(&self, want: LeaseSpec) -> Option<RequestGuards> {
+        let guards = self.wait_for_leases(self.strict.as_ref()?, vec![want]);
         tokio::time::timeout(OPTIONAL_LEASE_TIMEOUT, guards).await.ok()?.ok().filter(|guards| !guards.is_uncached())
     }
 

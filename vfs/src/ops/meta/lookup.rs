@@ -67,7 +67,7 @@ impl Metadata {
             return Some((entry, guards));
         }
         let found = self.directories.find_cached(dir, name).filter(|found| {
-            self.leasing.is_newest(dir, name, found.stamp)
+            self.leasing.is_newest(dir, name, found.node.as_ref(), found.stamp)
                 && self.directories.check_length(dir, name, found).is_ok()
                 && !found.node.as_ref().is_some_and(|node| self.lacks_target(node))
         })?;
