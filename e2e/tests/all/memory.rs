@@ -231,15 +231,13 @@ fn names_are_part_of_the_budget() -> Result<()> {
     const DIRS: u64 = 60;
     const PER_DIR: u64 = 2500;
     const NAME_BYTES: u64 = 300;
-    const LEASED_NAME_BYTES: u64 = 380;
     const OVER_BUDGET: &str = "cached names have filled";
     let dir = make_names(DIRS, PER_DIR)?;
     let c = Cluster::start(1, &[WorkerSpec { memory: "64MiB".into(), ..WorkerSpec::default() }])?;
     let source = format!("file://{}", dir.path().display());
     let known = |m: &Mount| m.stats()?["inodes"].as_u64().context("inodes");
 
-    // The sizing guide has both figures.
-    for (mode, name_bytes) in [("consistency=ttl=60", NAME_BYTES), ("ro", LEASED_NAME_BYTES)] {
+    for mode in ["consistency=ttl=60", "ro"] {
         let m = Mount::start(&source, &[&c.option(), "memory=1GiB", mode], &[])?;
         // Keep the one-time allocations of the first access out of the measurement.
         stat_all(&m.path, 0..1)?;
@@ -247,7 +245,7 @@ fn names_are_part_of_the_budget() -> Result<()> {
         assert_eq!(stat_all(&m.path, 1..DIRS)?, (DIRS - 1) * PER_DIR);
         let each = (anonymous(m.pid())? - before) / ((DIRS - 1) * PER_DIR);
         println!("{each} bytes for each name with {mode}");
-        assert!(each <= name_bytes + name_bytes / 10, "{each} bytes for each name with {mode}");
+        assert!(each <= NAME_BYTES + NAME_BYTES / 10, "{each} bytes for each name with {mode}");
         // The number of known names proves nothing, because the host may reclaim inodes.
         assert!(!m.log()?.contains(OVER_BUDGET), "all names should fit in the budget");
         m.finish(&[])?;
