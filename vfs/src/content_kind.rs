@@ -19,9 +19,8 @@ pub(crate) enum ContentKind {
 }
 
 fn is_plain(byte: u8) -> bool {
-    const BACKSPACE: u8 = 0x08;
-    const ESCAPE: u8 = 0x1b;
-    !byte.is_ascii_control() || byte.is_ascii_whitespace() || byte == BACKSPACE || byte == ESCAPE
+    // Programs that write for a terminal use bells, backspaces and escape codes.
+    !byte.is_ascii_control() || byte.is_ascii_whitespace() || b"\x07\x08\x1b".contains(&byte)
 }
 
 impl ContentKind {

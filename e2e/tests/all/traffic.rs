@@ -361,7 +361,11 @@ fn no_mount_writes_a_linked_file_until_its_other_name_is_gone() {
                 assert_eq!(errors.map(|e| e?.raw_os_error()), [Some(libc::EPERM); 2], "{options}: {names:?}");
             }
         };
-        on(&mounts[0], |top| fs::write(top.join("a"), "1").and_then(|()| fs::hard_link(top.join("a"), top.join("b"))));
+        on(&mounts[0], |top| {
+            fs::write(top.join("a"), "1")?;
+            fs::hard_link(top.join("a"), top.join("b"))?;
+            File::open(top.join("b"))?.set_modified(std::time::UNIX_EPOCH)
+        });
         are_refused(["a", "b"]);
         on(&mounts[1], |top| fs::rename(top.join("a"), top.join("c")));
         are_refused(["b", "c"]);
@@ -390,6 +394,23 @@ fn an_upload_outlasts_a_deletion_of_its_key_and_has_the_time_of_its_last_write()
     let modified = on(&reader, |top| fs::metadata(top.join("temporary"))?.modified());
     assert!(modified + Duration::from_secs(1) >= last_write);
     [mount, reader].into_iter().try_for_each(Mount::unmount).expect("unmount");
+}
+
+#[test]
+fn nobody_links_a_file_that_another_process_is_writing() {
+    let source = Source::new("s3");
+    let mount = source.mount(&["rw"]);
+    let linked = on(&mount, |top| {
+        let mut draft = File::create(top.join("model"))?;
+        draft.write_all(&content(2 * MIB))?;
+        let linked = Command::new("ln").args(["model", "backup"]).current_dir(top).output()?;
+        draft.write_all(b"end")?;
+        Ok(linked)
+    });
+    assert!(String::from_utf8_lossy(&linked.stderr).contains("not permitted"), "{linked:?}");
+    mount.unmount().expect("unmount");
+    assert_eq!(store(&source).keys("b"), [b"model"]);
+    assert_eq!(store(&source).get("b", "model").expect("stored").len(), 2 * MIB + 3);
 }
 
 #[test]

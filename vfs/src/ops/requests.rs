@@ -236,11 +236,12 @@ impl Vfs {
         let name = Bytes::copy_from_slice(name);
         self.shared.note_author(by, parent, &name);
         let news = self.shared.begin_news(parent, &name);
+        let thread = by.pid;
         self.shared.change_once(by, "link", (node, b""), move |s, inode, request| async move {
             let _news = news;
             let at = NameInDir { dir: s.inode(parent)?, name };
             s.source.users().check_path(&at.dir).await?;
-            s.edits.link(&inode, at, request).await
+            s.edits.link(&inode, at, thread, request).await
         })
     }
 

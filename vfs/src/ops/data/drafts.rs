@@ -203,6 +203,24 @@ impl FileIo {
         true
     }
 
+    /// Prepares an object for a link by `thread`, after which nobody can write it. Its own writer
+    /// thus says that it is whole.
+    ///
+    /// # Errors
+    /// Returns [`Kind::NotPermitted`] if another process is still writing it.
+    pub(crate) async fn end_save_for_link(&self, inode: &Inode, thread: u32) -> Result<()> {
+        let linker = Sender { thread, process: self.kernel.downstream.process_of(thread), table: None };
+        let mut open = self.files.writers_of(inode.id, 1);
+        open.retain(|handle| handle.used.lock().phase != Phase::Closed);
+        if open.iter().any(|handle| handle.used.lock().has_writer_besides(linker)) {
+            return Err(Error::new(Kind::NotPermitted, "a bucket cannot link a file that is being written"));
+        }
+        for handle in open {
+            self.writes.changes.finish_save(&*handle.file).await;
+        }
+        Ok(())
+    }
+
     /// Returns whether this is a strict mount, and no other one may use the file at the moment.
     pub(super) fn holds_exclusive_lease(&self, inode: &Inode) -> bool {
         let held = || self.leasing.try_guard(|b| Ok(b.target(&self.namespace, inode)?.spec(Mode::Exclusive)));

@@ -106,6 +106,11 @@ impl HandleUse {
         may_be_opener || self.open_writers().any(|writer| writer.is(closer) != Some(false))
     }
 
+    /// Returns whether a process other than that of `sender` is known to be writing.
+    pub(super) fn has_writer_besides(&self, sender: Sender) -> bool {
+        self.open_writers().any(|writer| writer.is(sender) == Some(false))
+    }
+
     /// Returns the visible processes of the writers that still have the file.
     pub(super) fn open_processes(&self) -> Vec<u32> {
         self.open_writers().filter_map(|writer| writer.process).collect()

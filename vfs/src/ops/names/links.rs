@@ -22,11 +22,13 @@ impl Edits {
         &self,
         inode: &Arc<Inode>,
         at: NameInDir,
+        thread: u32,
         request: TrackedRequest,
     ) -> Result<(EntryOut, RequestGuards)> {
         self.check_new_name(&at)?;
         self.quota.check_same_volume(inode, &at.dir)?;
         if self.writes.quirks.identifies_by_key {
+            self.io.end_save_for_link(inode, thread).await?;
             return Box::pin(self.link_object(inode, at, request)).await;
         }
         let needs = |b: &LeaseContext| {

@@ -106,11 +106,15 @@ impl Core {
         let locator = self.store.objects.child(&inner.dir, &name, false)?;
         let own = inner.node(self).attr;
         let is_alike = |other: &Node| other.attr.size == own.size && other.attr.mtime == own.mtime;
+        let points_back = |other: &Metadata| other.other.get(TWIN) == Some(&BASE64_STANDARD.encode(&inner.name));
         let is_twin = match self.file(&locator).filter(|file| file.is_dirty()) {
-            Some(file) => is_alike(&file.node()),
+            // Its lock is not waited for, because the holder may be waiting for this file's.
+            Some(file) => match file.inner.try_lock() {
+                Ok(other) => points_back(&other.metadata),
+                Err(_) => file.node().attr.size == own.size,
+            },
             None => absent_is_none(self.entries.head(&locator).await)?.is_some_and(|(node, metadata)| {
-                let points_back = metadata.other.get(TWIN) == Some(&BASE64_STANDARD.encode(&inner.name));
-                points_back || is_alike(&meta::apply(node, &metadata))
+                points_back(&metadata) || is_alike(&meta::apply(node, &metadata))
             }),
         };
         Ok(if is_twin && locator != inner.locator { Twin::Beside(locator) } else { Twin::None })

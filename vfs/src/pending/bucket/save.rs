@@ -68,6 +68,8 @@ impl Save {
     /// Returns the state after `data` is written at `offset` to a file of this `size`.
     pub(super) fn written(self, size: u64, offset: u64, data: &[u8]) -> Save {
         match self.is_undecided() {
+            // A logger whose file `logrotate` has emptied goes on at its former offset.
+            true if offset > size && ContentKind::is_log(data) => Save::None,
             true if offset > size => self.knowing(ContentKind::Binary),
             true => self.knowing(ContentKind::of(offset, data)),
             false => self,
@@ -107,6 +109,7 @@ mod tests {
     #[test]
     fn a_log_is_no_draft_at_any_size_and_nothing_spoils_it() {
         let log = Save::begin(Some(LARGE)).written(0, 0, b"step").written(4, 4, b"\n").written(5, 5, b"\0");
+        assert_eq!(Save::begin(Some(LARGE)).written(0, LARGE, b"after a rotation\n"), log);
         for size in [0, 6, 100 * LARGE] {
             assert!(!log.is_draft(size));
             assert!(FAILURES.iter().all(|failure| !log.is_spoiled_by(*failure, size)));
@@ -115,7 +118,7 @@ mod tests {
 
     #[test]
     fn later_text_does_not_turn_a_checkpoint_into_a_log() {
-        for first in [Save::begin(None).written(0, 0, b"PK\x03"), Save::begin(None).written(0, 3, b"a\n")] {
+        for first in [Save::begin(None).written(0, 0, b"PK\x03"), Save::begin(None).written(0, 3, b"\0\n")] {
             let save = first.written(5, 0, b"text\n");
             assert!(save.is_draft(LARGE) && save.is_spoiled_by(Failure::Killed, LARGE));
             assert_eq!(save.finished(), Save::Finished);
