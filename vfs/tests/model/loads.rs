@@ -128,7 +128,11 @@ impl<'a> Load<'a> {
         // An early answer also counts for a later file that would have given the same one.
         let all = self.versions();
         let mut versions = all.clone();
-        versions.retain(|version| self.binding().all(|seen| seen.fits(&versions_of(version.file, &all))));
+        // If the new file grows past that size meanwhile, the program stops there instead.
+        let may_be_cut = |seen: &Seen| was_edited && self.is_read_write() && matches!(seen, Seen::Size(_));
+        versions.retain(|version| {
+            self.binding().all(|seen| may_be_cut(seen) || seen.fits(&versions_of(version.file, &all)))
+        });
         if versions.is_empty() {
             return Err("a mix of two files");
         }

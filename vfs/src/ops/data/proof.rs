@@ -138,8 +138,13 @@ impl Versions {
     /// A program that has opened it since that change was told a size that the file no longer had.
     /// That harms no reader of a log, who gets the lines up to there.
     async fn may_resize(&self, inode: &Inode, new: &Node, how: Discovery) -> Result<bool> {
-        if how.is_expected || new.attr.size < inode.size() {
-            return Ok(how.is_expected);
+        if how.is_expected {
+            return Ok(true);
+        }
+        if new.attr.size < inode.size() {
+            // A recall before the kernel's last attempt must not make this change look expected.
+            inode.active().served.lock().rejected = Some(new.version.clone());
+            return Ok(false);
         }
         Ok(ContentKind::is_log(&self.fetch(inode, new, 0..new.attr.size.min(FINGERPRINT_BYTES as u64)).await?))
     }
