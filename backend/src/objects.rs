@@ -110,6 +110,9 @@ pub struct ObjectLimits {
     pub conditional: bool,
     /// Like `conditional`, but for [`Condition::Version`] (`If-Match`). Always false for OSS.
     pub conditional_version: bool,
+    /// Whether that condition passes if the object has been removed, as on MinIO.
+    /// [`Condition::Version`] then costs a HEAD before the change.
+    pub overlooks_removal: bool,
     /// Whether the store is known to let these credentials delete.
     pub has_deleted: bool,
     /// The most bytes in the keys and values of an object's user metadata.

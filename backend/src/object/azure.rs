@@ -295,6 +295,7 @@ impl Objects for Blobs {
             compose: false,
             conditional: true,
             conditional_version: true,
+            overlooks_removal: false,
             metadata_bytes_max: 8 << 10,
             takes_any_key: false,
         })

@@ -65,6 +65,7 @@ impl ObjectBackend {
             has_deleted: !conditions.is_untested && !self.client.is_amazon(),
             conditional: conditions.absent,
             conditional_version: conditions.version,
+            overlooks_removal: conditions.version && !conditions.removal,
         })
     }
 

@@ -289,6 +289,23 @@ fn a_log_goes_on_in_what_a_collector_has_left_and_overwrites_no_other_programs_o
 }
 
 #[test]
+fn a_collected_log_stays_away_on_a_store_that_overlooks_its_removal() {
+    let source = Source::new("s3");
+    store(&source).set("b", efc_testkit::BucketQuirk::OverlooksRemoval);
+    let mount = source.mount(&["rw"]);
+    on(&mount, |top| append(&top.join("log"), b"one").and_then(|()| append(&top.join("log"), b" two")));
+    assert_eq!(store(&source).get("b", "log").expect("a log"), "one two");
+    store(&source).remove("b", "log");
+    // The HEAD that goes alongside the upload must arrive first.
+    store(&source).fault(Fault::on("put", Action::Latency { ms: 500 }).keys("log").times(1));
+    for (line, whole) in [("three", "three"), (" four", "three four")] {
+        on(&mount, move |top| append(&top.join("log"), line.as_bytes()));
+        assert_eq!(store(&source).get("b", "log").expect("a log"), whole);
+    }
+    mount.unmount().expect("unmount");
+}
+
+#[test]
 fn exactly_one_of_two_nodes_commits_a_version_by_link() {
     for (options, bytes) in [("rw", 9), ("rw,writeback", 9), ("rw,consistency=ttl=60", 9), ("rw", 17 * MIB)] {
         let source = Source::new("s3");

@@ -112,6 +112,7 @@ pub(super) fn check_overwrite(req: &Req, bucket: &Bucket, key: &[u8]) -> Result<
             return Err(ApiError::precondition_failed("If-None-Match"));
         }
         match (req.header("if-match"), existing) {
+            (Some(_), None) if bucket.quirks.contains(&BucketQuirk::OverlooksRemoval) => {}
             (Some(_), None) => return Err(ApiError::no_such_key(key)),
             (Some(v), Some(o)) if !etag_listed(v, &o.etag) => return Err(ApiError::precondition_failed("If-Match")),
             _ => {}

@@ -222,6 +222,8 @@ pub enum BucketQuirk {
     /// An object that was uploaded in parts has the date of its upload's start, as at Amazon. That
     /// costs a slow writer a copy, so the counts of requests would depend on the machine's load.
     DatedByStart,
+    /// An upload with `If-Match` succeeds if the object has been removed, as on MinIO.
+    OverlooksRemoval,
 }
 
 /// A bucket.

@@ -37,6 +37,7 @@ impl Objects for StoreLink {
             compose: false,
             conditional: true,
             conditional_version: true,
+            overlooks_removal: false,
         })
     }
 

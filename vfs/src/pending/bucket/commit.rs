@@ -380,7 +380,24 @@ impl Core {
     async fn put_file(&self, inner: &mut FileInner, condition: &Condition) -> Result<Node> {
         self.abort_upload(inner).await;
         let metadata = self.mark(inner);
-        self.put(inner.layers(), &inner.locator, &metadata, condition, inner.is_opened_to_append).await
+        let put = async |condition: &Condition| {
+            self.put(inner.layers(), &inner.locator, &metadata, condition, inner.is_opened_to_append).await
+        };
+        let (Condition::Version(version), Some(added)) = (condition, inner.appended()) else {
+            return put(condition).await;
+        };
+        if !self.trusts_base(inner) || !self.store.limits().await?.overlooks_removal {
+            return put(condition).await;
+        }
+        // A HEAD before each line would double the time of a logger, so it is sent alongside.
+        let unless_replaced = Condition::VersionIfPresent(version.clone());
+        let (found, stored) = futures::join!(self.store.objects.head(&inner.locator), put(&unless_replaced));
+        let stored = stored?;
+        if !found.is_err_and(|e| e.is(Kind::NotFound)) {
+            return Ok(stored);
+        }
+        let _memory = self.reserve_upload(added.end - added.start).await;
+        self.put_remains(inner, Vec::new(), added, &Condition::Version(stored.version)).await
     }
 
     /// Returns the metadata for a new attempt, and journals its mark in case this process crashes.

@@ -113,9 +113,8 @@ impl Core {
                 Ok(other) => points_back(&other.metadata),
                 Err(_) => file.node().attr.size == own.size,
             },
-            None => absent_is_none(self.entries.head(&locator).await)?.is_some_and(|(node, metadata)| {
-                points_back(&metadata) || is_alike(&meta::apply(node, &metadata))
-            }),
+            None => absent_is_none(self.entries.head(&locator).await)?
+                .is_some_and(|(node, metadata)| points_back(&metadata) || is_alike(&meta::apply(node, &metadata))),
         };
         Ok(if is_twin && locator != inner.locator { Twin::Beside(locator) } else { Twin::None })
     }

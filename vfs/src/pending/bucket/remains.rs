@@ -9,9 +9,11 @@
 use super::file::FileInner;
 use super::layout::PUT_BYTES_MAX;
 use super::{Core, absent_is_none};
+use bytes::Bytes;
 use efc_backend::objects::Condition;
 use efc_common::Result;
 use efc_common::node::Node;
+use std::ops::Range;
 
 const ATTEMPT_PREFIX: &str = "remains-";
 
@@ -21,10 +23,17 @@ fn size_at(attempt: &str, mark: &str) -> Option<u64> {
     if its_mark == mark { size.parse().ok() } else { None }
 }
 
+impl FileInner {
+    /// Returns the range that has been appended to a stored log, if nothing else has changed.
+    pub(super) fn appended(&self) -> Option<Range<u64>> {
+        self.added().filter(|added| self.is_opened_to_append && added.start > 0)
+    }
+}
+
 impl Core {
     /// Makes one commit attempt after a conflict. Returns `None` if the file is no such log.
     pub(super) async fn append_to_remains(&self, inner: &mut FileInner) -> Result<Option<Node>> {
-        let Some(mut added) = inner.added().filter(|added| inner.is_opened_to_append && added.start > 0) else {
+        let Some(mut added) = inner.appended() else {
             return Ok(None);
         };
         let objects = &self.store.objects;
@@ -52,14 +61,25 @@ impl Core {
             }
             condition = Condition::Version(node.version);
         }
+        self.put_remains(inner, body, added, &condition).await.map(Some)
+    }
+
+    /// Stores `body`, followed by the `added` range of the file.
+    pub(super) async fn put_remains(
+        &self,
+        inner: &mut FileInner,
+        mut body: Vec<Bytes>,
+        added: Range<u64>,
+        condition: &Condition,
+    ) -> Result<Node> {
         body.extend(inner.content(self, added.clone()).await?);
         let metadata = inner.begin_attempt();
         if let Some(mark) = inner.attempts.last_mut() {
             *mark = format!("{ATTEMPT_PREFIX}{}-{mark}", added.end);
         }
         self.record_now(inner);
-        let node = objects.put(&inner.locator, body.clone(), &metadata, &condition).await?;
+        let node = self.store.objects.put(&inner.locator, body.clone(), &metadata, condition).await?;
         self.written.keep_whole(&node, &body);
-        Ok(Some(node))
+        Ok(node)
     }
 }

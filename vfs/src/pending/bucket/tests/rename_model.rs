@@ -203,6 +203,7 @@ impl Objects for ModelConnection {
             compose,
             conditional,
             conditional_version,
+            overlooks_removal: false,
         })
     }
 
