@@ -34,7 +34,7 @@ impl FsCore {
         let free = reads.total().saturating_sub(reads.used()) + directories.cache.free_bytes();
         let free = free - (free / 2).min(UNLENT_BYTES_MAX);
         // The cache counts neither arriving listings nor those that are too large for it.
-        let open = self.open_dirs.lock().values().map(|open| open.listing.bytes()).max();
+        let open = self.open_dirs.lock().largest_bytes();
         let uncached = open.filter(|bytes| *bytes > directories.cache.capacity()).unwrap_or(0);
         let free = free.saturating_sub(self.source.catalog().bytes_in_flight() + uncached);
         let bytes = self.namespace.bytes();

@@ -24,6 +24,7 @@ mod inline;
 mod leases;
 mod meta;
 mod names;
+mod open_dirs;
 mod permit;
 mod readdir;
 mod requests;
@@ -60,7 +61,6 @@ use names::change::Edits;
 use names::quota::Quota;
 use names::removed::SillyDirs;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use takeover::failover::Handover;
@@ -100,7 +100,7 @@ pub(crate) struct FsCore {
     authors: Option<Authors>,
     /// `None` if no tenant can be watching.
     unreported: Option<leases::news::Unreported>,
-    open_dirs: Mutex<HashMap<u64, readdir::OpenDir>>,
+    open_dirs: Mutex<open_dirs::OpenDirs>,
     /// The share of the memory budget for names (see `budget.rs`).
     names_bytes: AtomicU64,
 }

@@ -5,6 +5,7 @@
 
 use super::FsCore;
 use super::leases::freshness::RequestGuards;
+use super::open_dirs::Holder;
 use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
 use crate::pending::is_upload;
@@ -76,9 +77,19 @@ impl FsCore {
         Err(Error::new(Kind::Io, "the directory has names that cannot be shown; rename them at the origin"))
     }
 
-    pub(crate) fn open_dir(&self, open: OpenDir) -> OpenOut {
-        let fh = self.files.next_handle.fetch_add(1, Ordering::Relaxed);
-        self.open_dirs.lock().insert(fh, open);
+    /// Returns a number that is larger than that of any listing which was asked for earlier.
+    pub(crate) fn next_listing(&self) -> u64 {
+        self.files.next_handle.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Gives a handle the entries that it has asked for with this `number`.
+    pub(crate) fn keep_open_dir(&self, fh: u64, dir: &Inode, number: u64, open: OpenDir) {
+        let key = if self.namespace.follows() { Holder::Directory(dir.id) } else { Holder::Handle(fh) };
+        self.open_dirs.lock().insert(fh, key, number, open);
+    }
+
+    pub(crate) fn open_dir(&self, dir: &Inode, fh: u64, open: OpenDir) -> OpenOut {
+        self.keep_open_dir(fh, dir, fh, open);
         OpenOut { fh, ..OpenOut::default() }
     }
 

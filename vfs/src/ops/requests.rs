@@ -261,19 +261,20 @@ impl Vfs {
     /// Lists a directory, and returns a handle to that listing.
     pub fn opendir(&self, node: u64) -> Answer<OpenOut> {
         let s = &self.shared;
+        let fh = s.next_listing();
         s.with_inode(node, |dir| {
             if !s.source.users().needs_check(&dir, Right::Read)
                 && s.meta.unconfirmed(&dir).is_empty()
                 && let Some(guards) = s.leasing.try_guard_names(&dir)
                 && let Some(listing) = s.directories.snapshot(&dir)
             {
-                return Answer::now(s.open_dir(listing.into()), guards);
+                return Answer::now(s.open_dir(&dir, fh, listing.into()), guards);
             }
-            s.dispatch("opendir", node, |s, dir| async move {
+            s.dispatch("opendir", node, move |s, dir| async move {
                 s.source.users().check(&dir, Right::Read).await?;
                 let guards = s.meta.guard_listing(&dir).await?;
                 let open = s.read_dir(&dir, 0, None, guards.freshness).await?;
-                Ok((s.open_dir(open), guards))
+                Ok((s.open_dir(&dir, fh, open), guards))
             })
         })
     }
@@ -283,7 +284,7 @@ impl Vfs {
     pub fn readdir<P: DirPage>(&self, node: u64, fh: u64, offset: u64, mut page: P) -> Answer<P> {
         let s = &self.shared;
         s.with_inode(node, |dir| {
-            let open = s.open_dirs.lock().get(&fh).cloned();
+            let open = s.open_dirs.lock().get(fh).cloned();
             // Reading from offset 0 again (rewinddir) must show the changes since the last listing.
             let current = |open: &&OpenDir| {
                 let stamp = open.listing.stamp();
@@ -302,9 +303,10 @@ impl Vfs {
             // The listing is outdated, used up, or was lost with the previous process.
             Answer::later(s, Some(Call::new("readdir", node)), |s| async move {
                 let failed = |e: &Error| log("readdir", &dir, e);
+                let number = s.next_listing();
                 let names = s.meta.guard_listing(&dir).await.inspect_err(failed)?;
                 let open = s.read_dir(&dir, offset, open, names.freshness).await.inspect_err(failed)?;
-                s.open_dirs.lock().insert(fh, open.clone());
+                s.keep_open_dir(fh, &dir, number, open.clone());
                 s.check_end(&open, offset).inspect_err(failed)?;
                 let guards = s.fill_page(&dir, &open, offset, &mut page);
                 guards.keep_with(names);
@@ -331,7 +333,7 @@ impl Vfs {
 
     /// Releases a directory handle.
     pub fn releasedir(&self, fh: u64) {
-        self.shared.open_dirs.lock().remove(&fh);
+        self.shared.open_dirs.lock().remove(fh);
         self.shared.reads.announcements.close(fh);
     }
 }
