@@ -23,6 +23,7 @@ const WITNESSES_MAX: u64 = 1 << 16;
 /// The bits of `Inode::new_rights`.
 const ANY_RIGHT: u8 = 1;
 const OWNER: u8 = 2;
+const UNTOLD_OWNER: u8 = 4;
 
 /// What is known about the bytes of a segment that was served.
 #[derive(Debug, Clone)]
@@ -156,7 +157,7 @@ impl Inode {
     /// Records the owner in a reply from the origin.
     pub(super) fn note_owner(&self, old: &Attr, new: &Attr) {
         if !old.partial && old.uid != new.uid {
-            self.new_rights.fetch_or(OWNER, AcqRel);
+            self.new_rights.fetch_or(OWNER | UNTOLD_OWNER, AcqRel);
         }
     }
 
@@ -168,6 +169,18 @@ impl Inode {
     /// Returns whether another client has changed the owner since then.
     pub fn has_new_owner(&self) -> bool {
         self.new_rights.load(Acquire) & OWNER != 0
+    }
+
+    /// Returns whether the kernel has got no attributes since such a change.
+    pub fn is_owner_untold(&self) -> bool {
+        self.new_rights.load(Acquire) & UNTOLD_OWNER != 0
+    }
+
+    /// Records that the kernel is about to get the attributes.
+    pub fn tell_owner(&self) {
+        if self.is_owner_untold() {
+            self.new_rights.fetch_and(!UNTOLD_OWNER, AcqRel);
+        }
     }
 
     /// Returns the inode's name, or the last one that it had.

@@ -478,7 +478,10 @@ impl Leasing {
     pub(crate) fn is_newest(&self, dir: &Inode, name: &Bytes, node: Option<&Node>, stamp: Stamp) -> bool {
         let Some(leasing) = &self.strict else { return true };
         let of_name = self.version_lease(leasing, dir, name).ok().flatten();
-        of_name.into_iter().chain(self.link_lease(node)).all(|want| self.try_guard_fact(leasing, &want, stamp).is_some())
+        of_name
+            .into_iter()
+            .chain(self.link_lease(node))
+            .all(|want| self.try_guard_fact(leasing, &want, stamp).is_some())
     }
 
     /// Guards the lease `want` if it vouches for a fact with this `stamp`.

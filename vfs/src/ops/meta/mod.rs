@@ -271,6 +271,7 @@ impl Metadata {
     /// Returns the attributes for the kernel and how long it may cache them. On a read-only mount,
     /// `dir_ttl` applies to directories and to everything in an object store.
     fn attr_and_ttl(&self, inode: &Inode, dir_ttl: Duration) -> (NodeAttr, Duration) {
+        inode.tell_owner();
         let now = inode.current();
         let ttl = match (self.namespace.follows(), inode.kind) {
             // Other mounts' writes can outdate the size of a file that several mounts use, or that

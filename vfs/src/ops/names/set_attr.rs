@@ -152,7 +152,7 @@ impl Edits {
     /// it has, even expired ones, so it can miss another mount's `chown`.
     ///
     /// # Errors
-    /// Returns [`Kind::NotPermitted`], or the origin's error.
+    /// Returns [`Kind::NotPermitted`], [`Kind::Stale`] for an invisible thread, or the origin's error.
     pub(crate) async fn check_owner(&self, inode: &Arc<Inode>, thread: u32, guards: &RequestGuards) -> Result<()> {
         // A server checks the calls that are made as a user.
         if !self.source.users().checks_permissions || Actor::current().user().is_some() {
@@ -160,6 +160,10 @@ impl Edits {
         }
         self.refresh_directory(inode, guards).await?;
         let owner = self.meta.ownership.uid(&inode.attr());
+        if thread == 0 && inode.is_owner_untold() {
+            // Nothing says who is calling. A call by path is repeated with the new owner.
+            return Err(Error::new(Kind::Stale, "the file has got another owner since the last `stat`"));
+        }
         if inode.has_new_owner() && self.kernel.downstream.lacks_owner_rights(thread, owner) {
             return Err(Error::new(Kind::NotPermitted, "the file has another owner by now"));
         }
