@@ -15,6 +15,7 @@ use efc_backend::objects::{ATTRIBUTES_FLAG, Body, Condition, DynObjects, Metadat
 use efc_backend::tree::{Change, DynTree};
 use efc_backend::{ListPage, pages};
 use efc_catalog::Catalog;
+use efc_common::acl::{self, Acl};
 use efc_common::error::Context as _;
 use efc_common::identity::Identity;
 use efc_common::node::{Attr, Entry, FileKind, Node, Time};
@@ -182,13 +183,17 @@ impl SyncRun<'_> {
     }
 
     async fn prepare_in_tree(&self, tree: &DynTree, pair: &mut Pair) -> Result<(Bytes, bool)> {
+        let has_its_acls = match &pair.to {
+            Some(to) => self.outdated_acls(&pair.from, to).await?.is_empty(),
+            None => false,
+        };
         let Pair { path, from: Node { attr: from, .. }, at, to, is_new, .. } = pair;
         if let Some(to) = to.as_ref()
             && !*is_new
         {
             self.limit_directory(from, &to.attr, path.is_empty());
         }
-        let mut is_right = to.as_ref().is_some_and(|to| attributes::agree(from, &to.attr));
+        let mut is_right = has_its_acls && to.as_ref().is_some_and(|to| attributes::agree(from, &to.attr));
         let dir = match to.clone() {
             None if !self.options.dry_run => {
                 let gate = self.to.gate(path, Some(&at.0), None, UsageAfter::Like(from));
@@ -231,7 +236,7 @@ impl SyncRun<'_> {
         }
         if let Some(there) = &there {
             self.limit_directory(&mut from.attr, &there.attr, path.is_empty());
-            if attributes::agree(&from.attr, &there.attr) {
+            if attributes::agree(&from.attr, &there.attr) && self.outdated_acls(from, there).await?.is_empty() {
                 return Ok(locator);
             }
             fill_in(&mut from.attr, &there.attr);
@@ -499,7 +504,7 @@ impl SyncRun<'_> {
                 metadata = Some(all);
             }
             if self.has_same_content(&node, &target, &to, metadata.as_ref()).await? {
-                if attributes::agree(&node.attr, &to.attr) {
+                if attributes::agree(&node.attr, &to.attr) && self.outdated_acls(&node, &to).await?.is_empty() {
                     self.observer.acted(SyncAction::Keep, path);
                     return Ok(SyncAction::Keep);
                 }
@@ -553,7 +558,18 @@ impl SyncRun<'_> {
     }
 
     async fn update_in_tree(&self, tree: &DynTree, from: &Node, to: &Node) -> Result<()> {
-        attributes::apply(&from.attr, &self.allowed_xattrs(from).await?, tree, &to.locator, &to.attr).await
+        let mut extended = self.allowed_xattrs(from).await?;
+        for acl in self.outdated_acls(from, to).await? {
+            if extended.iter().any(|(name, _)| name == acl) {
+                continue;
+            }
+            // An ACL that only repeats the mode takes the place of the withdrawn one.
+            match from.attr.mode.filter(|_| acl == acl::ACCESS) {
+                Some(mode) => extended.push((Bytes::from_static(acl), Acl::of_mode(mode).encode())),
+                None => tree.remove_xattr(&to.locator, acl).await?,
+            }
+        }
+        attributes::apply(&from.attr, &extended, tree, &to.locator, &to.attr).await
     }
 
     /// `target` is that of a link, and `metadata` that of an object.

@@ -7,12 +7,13 @@
 use crate::{SyncRun, attributes};
 use bytes::Bytes;
 use efc_common::Result;
-use efc_common::acl::is_acl;
+use efc_common::acl::{ACCESS, DEFAULT, is_acl};
 use efc_common::node::{Attr, FileKind, Node, SET_ID};
 use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
 use std::sync::Once;
 use std::sync::atomic::Ordering::SeqCst;
 
+const CLOCKS_DIFFER_SECS: i64 = 300;
 const STICKY: u32 = 0o1000;
 const FUSE_SUPER_MAGIC: FsWord = 0x6573_5546;
 
@@ -132,6 +133,27 @@ impl SyncRun<'_> {
     /// Returns the extended attributes of an original, unless its limits have taken them away.
     pub(crate) async fn allowed_xattrs(&self, from: &Node) -> Result<Vec<(Bytes, Bytes)>> {
         if from.attr.has_xattrs { attributes::extended(&self.from.origin, from).await } else { Ok(Vec::new()) }
+    }
+
+    /// Returns the names of the ACLs in which the copy `there` is behind its original.
+    ///
+    /// Reading ACLs costs requests on both sides, so that is done only if the original's `ctime` allows
+    /// a change since the copy. A copy keeps the ACLs that it has inherited until its original changes.
+    pub(crate) async fn outdated_acls(&self, from: &Node, there: &Node) -> Result<Vec<&'static [u8]>> {
+        let may_have_changed = from.attr.ctime.secs.saturating_add(CLOCKS_DIFFER_SECS) >= there.attr.ctime.secs;
+        if self.has_claimed_rights() || !from.attr.has_xattrs || !may_have_changed {
+            return Ok(Vec::new());
+        }
+        let wanted = attributes::extended(&self.from.origin, from).await?;
+        let has_changed = from.attr.ctime > there.attr.ctime;
+        if !has_changed && !wanted.iter().any(|(name, _)| is_acl(name)) {
+            return Ok(Vec::new());
+        }
+        let present = attributes::extended(&self.to.origin, there).await?;
+        let value = |all: &[(Bytes, Bytes)], acl: &[u8]| {
+            all.iter().find(|(name, _)| name == acl).map(|(_, value)| value.clone())
+        };
+        Ok(Vec::from_iter([ACCESS, DEFAULT].into_iter().filter(|acl| value(&wanted, acl) != value(&present, acl))))
     }
 
     /// Returns the ACLs of the destination's node that its new version must keep.

@@ -223,6 +223,20 @@ fn the_old_copy_of_files_that_have_moved_upwards_is_deleted() -> Result<()> {
 }
 
 #[test]
+fn a_withdrawn_right_is_withdrawn_in_the_copy() -> Result<()> {
+    let dir = efc_testkit::scratch("acl")?;
+    let [from, to] = ["in", "out"].map(|name| dir.path().join(name).display().to_string());
+    shell(dir.path(), "mkdir -p in/d; cd in; echo | tee f >g; setfacl -m u:5:r,u:6:r f g d; setfacl -dm u:6:r d");
+    for change in ["true", "setfacl -x u:6 f d; setfacl -b g; chmod 644 g", "setfacl -k d"] {
+        // A change in the same tick as the copy would have the same time.
+        shell(from.as_ref(), &format!("sleep 0.1; {change}"));
+        sync(&[&from, &to])?;
+        assert_eq!(shell(to.as_ref(), "getfacl d f g"), shell(from.as_ref(), "getfacl d f g"), "{change}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_bucket_without_modes_changes_no_rights() -> Result<()> {
     let (dir, store) = (scratch("sync")?, s3_with_bucket());
     let (out, bucket) = (dir.path().join("out").display().to_string(), endpoint(&store));
