@@ -16,6 +16,7 @@
 
 mod change;
 mod open;
+mod top;
 
 use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, Right};
 use async_trait::async_trait;
@@ -116,12 +117,7 @@ impl Root {
     /// Opens `locator` without following symbolic links.
     fn open(&self, locator: &[u8], flags: OFlags) -> Result<OwnedFd> {
         let below = self.relative_path(locator)?;
-        let root = rustix::fs::open(
-            OsStr::from_bytes(&self.path),
-            OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
-            Mode::empty(),
-        )
-        .map_err(|e| error(e, &self.path))?;
+        let root = top::open_top(&self.path)?;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
         let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         loop {
