@@ -4,6 +4,7 @@ use crate::conn;
 use crate::server::Server;
 use crate::socket::WriteHalf;
 use efc_common::error::Context;
+use efc_common::net::{SocketPath, connect_unix};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_trust::role::Standing;
@@ -147,7 +148,7 @@ impl Drop for UnixSocketFile {
 pub(crate) async fn bind_unix(path: &Path) -> Result<(UnixListener, UnixSocketFile)> {
     let named = |e: Error| e.with("unix", path.display());
     if fs_err::symlink_metadata(path).is_ok() {
-        if UnixStream::connect(path).await.is_ok() {
+        if connect_unix(path).await.is_ok() {
             return Err(named(Error::new(
                 Kind::AlreadyExists,
                 "another process serves this socket; choose another --unix path",
@@ -159,7 +160,10 @@ pub(crate) async fn bind_unix(path: &Path) -> Result<(UnixListener, UnixSocketFi
     // under a temporary name, so that clients do not find the socket before that.
     let hidden = path.with_extension(format!("new-{}", std::process::id()));
     let socket = UnixSocket::new_stream()?;
-    socket.bind(&hidden).context("cannot listen on the unix socket").map_err(named)?;
+    SocketPath::new(&hidden)
+        .and_then(|short| socket.bind(&short))
+        .context("cannot listen on the unix socket")
+        .map_err(named)?;
     let temp_file = UnixSocketFile { path: hidden.clone() };
     fs_err::set_permissions(&hidden, std::fs::Permissions::from_mode(0o600)).context("chmod socket").map_err(named)?;
     let listener = socket.listen(UNIX_BACKLOG).context("cannot listen on the unix socket").map_err(named)?;

@@ -46,7 +46,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWriteExt, BufReader};
-use tokio::net::{TcpStream, UnixStream, tcp, unix};
+use tokio::net::{TcpStream, tcp, unix};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::io::InspectReader;
@@ -207,7 +207,7 @@ impl Connection {
                 }
             }
             Endpoint::Unix(path) => {
-                let mut s = UnixStream::connect(path).await.context("connect to worker")?;
+                let mut s = efc_common::net::connect_unix(path).await.context("connect to worker")?;
                 // Ignore errors, because a smaller buffer only causes extra wake-ups.
                 let _ = socket2::SockRef::from(&s).set_recv_buffer_size(UNIX_BUFFER_BYTES);
                 s.write_all(&greeting(me, true)?).await.context("send handshake to worker")?;

@@ -10,6 +10,7 @@
 use crate::dirs::{run_dir, shared_mounts};
 use crate::kernel::Mount;
 use efc_common::id::{ContentId, hex};
+use efc_common::net::{SocketPath, connect_unix};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
 use efc_vfs::Dirty;
@@ -219,7 +220,9 @@ pub fn listen(mountpoint: &Path, handler: Arc<dyn Handler>, tasks: &TaskGroup) -
     // mount process. The temporary name may exist, because pids are not unique across containers.
     let fresh = path.with_extension(format!("{}.new", std::process::id()));
     let _ = fs_err::remove_file(&fresh);
-    let listener = UnixListener::bind(&fresh).map_err(|e| Error::from(e).with("socket", fresh.display()))?;
+    let listener = SocketPath::new(&fresh)
+        .and_then(|short| UnixListener::bind(&short))
+        .map_err(|e| Error::from(e).with("socket", fresh.display()))?;
     fs_err::set_permissions(&fresh, std::fs::Permissions::from_mode(0o600))?;
     let mut file = SocketFile::new(&fresh)?;
     fs_err::rename(&fresh, &path)?;
@@ -234,7 +237,7 @@ pub(crate) fn bind_for_sync() -> Result<OwnedFd> {
     let path = run_dir().join(format!("{:016x}.{SYNC_EXTENSION}", rand::random::<u64>()));
     let bind = || {
         fs_err::create_dir_all(run_dir())?;
-        let listener = std::os::unix::net::UnixListener::bind(&path)?;
+        let listener = std::os::unix::net::UnixListener::bind(&SocketPath::new(&path)?)?;
         fs_err::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
         listener.set_nonblocking(true).map(|()| listener.into())
     };
@@ -244,7 +247,7 @@ pub(crate) fn bind_for_sync() -> Result<OwnedFd> {
 /// Serves a socket from [`bind_for_sync`] in the background, and returns its path.
 pub(crate) fn listen_for_sync(socket: OwnedFd, handler: Arc<dyn Handler>, tasks: &TaskGroup) -> Result<PathBuf> {
     let listener = UnixListener::from_std(socket.into())?;
-    let path = listener.local_addr()?.as_pathname().map(PathBuf::from).unwrap_or_default();
+    let path = run_dir().join(listener.local_addr()?.as_pathname().and_then(Path::file_name).unwrap_or_default());
     accept(listener, handler, tasks);
     Ok(path)
 }
@@ -434,7 +437,7 @@ pub async fn send_to_socket(socket: &Path, request: &Request, mut each: impl FnM
     let nobody =
         |e| Error::new(Kind::NotFound, "no process is listening").caused_by(e).with("socket", socket.display());
     let ended = || Error::new(Kind::Unavailable, "the mount process exited before replying");
-    let mut stream = UnixStream::connect(socket).await.map_err(nobody)?;
+    let mut stream = connect_unix(socket).await.map_err(nobody)?;
     let mut line = serde_json::to_string(request)
         .map_err(|e| Error::new(Kind::Invalid, "cannot encode the request").caused_by(e))?;
     line.push('\n');
