@@ -8,6 +8,7 @@ use crate::events::{self, Notification};
 use crate::raft::RaftNode;
 use crate::status::status_reply;
 use axum::body::Body;
+use axum::extract::ConnectInfo;
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{get, post};
@@ -16,6 +17,7 @@ use efc_common::metrics::counter;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind};
 use efc_trust::Trust;
+use efc_trust::http::{HttpPeer, MONITORING_ROLES};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -37,8 +39,13 @@ pub(crate) async fn serve(
 ) -> Result<(), Error> {
     let health = dashboard.telemetry.node.clone();
     let status = dashboard.telemetry.node.clone();
-    let app = web::routes(dashboard.clone())
-        .route("/metrics", get(move || async move { dashboard.metrics(metrics()).await }))
+    let pages = web::routes(dashboard.clone());
+    // The dashboard's metrics name datasets and pods.
+    let exposition = move |ConnectInfo(from): ConnectInfo<HttpPeer>| async move {
+        if from.peer.is_one_of(MONITORING_ROLES) { dashboard.metrics(metrics()).await } else { metrics() }
+    };
+    let app = pages
+        .route("/metrics", get(exposition))
         .route("/healthz", get(move || std::future::ready(healthz(&health))))
         .route("/status", get(move || std::future::ready(axum::Json(status_json(&status)))))
         .route("/events", post(take_events).with_state(events.map(Arc::new)));

@@ -67,8 +67,8 @@ async fn check(
         return next.run(request).await;
     }
     let is_open = open.iter().any(|entry| path == *entry || (*entry != "/" && path.starts_with(entry)));
-    // A node's own monitoring may read statistics. They have no data and no file names.
-    let is_local_monitor = request.method() == Method::GET && peer.ip.is_some_and(is_local);
+    // A node's own monitoring may read metrics. Their handlers leave out all names for it.
+    let is_local_monitor = request.method() == Method::GET && path == "/metrics" && peer.ip.is_some_and(is_local);
     if is_open || is_local_monitor {
         // Prevent reuse of the connection. Unauthenticated connections are closed after a few
         // seconds, which could interrupt a later request.

@@ -49,7 +49,7 @@ pub(crate) enum TokenCommand {
         /// The only name that the token is valid for [default: any name that is not in use]
         #[arg(long)]
         name: Option<String>,
-        /// How long the token can be used
+        /// How long the token can be used. For admin, read-only and tenant, all access ends with it
         #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = parse_validity)]
         validity: Duration,
     },

@@ -480,6 +480,35 @@ fn with_certificates_the_loopback_earns_root_no_trust() -> Result<()> {
 }
 
 #[test]
+fn a_visitor_on_the_loopback_learns_no_names() -> Result<()> {
+    let cluster = Cluster::start_at("127.0.0.2", 1, &[])?;
+    cluster.efc(&["dataset", "create", "secret-project", "s3://b", "--secret", "anonymous"])?;
+    let pki = cluster.pki.as_ref().context("certificates")?;
+    let addr = &cluster.masters[0].http;
+    ensure!(page(addr, "/datasets", Some(&pki.of("read-only")))?.1.contains("secret-project"));
+    for (path, expected) in [("/datasets", "303"), ("/status", "403"), ("/metrics", "200")] {
+        let (status, body) = page(addr, path, None)?;
+        ensure!(!body.contains("secret-project") && status == expected, "{path}: {status} {body}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_guests_certificate_ends_with_her_token() -> Result<()> {
+    let (_lan, cluster) = cluster()?;
+    for (role, hours) in [("read-only", 12), ("admin", 12), ("worker", 365 * 24)] {
+        let made = cluster.efc(&["token", "create", "--role", role, "--for", "12h"])?;
+        let dir = cluster.dir().join(format!("guest-{role}"));
+        let mut spend = Command::new(efc_e2e::program("efc")?);
+        spend.args(["token", "use", &format!("guest-{role}"), "--master", &cluster.master_addrs(), "--to"]).arg(&dir);
+        ensure!(spend.env("EFC_TOKEN", made["token"].as_str().context("token")?).status()?.success());
+        let expires = Trust::load(&dir)?.without_expiry_warning().own().context("a holder")?.issuance.expires;
+        assert_eq!((expires - efc_common::units::now_us() / 1_000_000).div_ceil(3600), hours, "{role}");
+    }
+    Ok(())
+}
+
+#[test]
 fn idle_connections_lock_nobody_out() -> Result<()> {
     let (_lan, cluster) = cluster()?;
     let idle = (0..300).map(|_| std::net::TcpStream::connect(&cluster.masters[0].addr));

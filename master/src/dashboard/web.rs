@@ -2,7 +2,7 @@
 //! attacks.
 //!
 //! A visitor's role comes from a client certificate, or from a ticket (a signed, short-lived
-//! credential) in a cookie. A visitor on the loopback who has neither sees only statistics.
+//! credential) in a cookie.
 //!
 //! A cluster without certificates has no logins, and serves only the loopback. There, root and the
 //! master's own user may make changes. With `--insecure`, every loopback visitor may.
@@ -109,7 +109,7 @@ async fn respond(dashboard: &Dashboard, from: &HttpPeer, head: &Parts, body: Bod
             visit.0.operator = peer.is_one_of(&[Role::Admin]);
             visit.0.signed_in = true;
         }
-        None if is_loopback && names_loopback(text(headers, "host")) => {
+        None if !has_roles && is_loopback && names_loopback(text(headers, "host")) => {
             visit.0.visitor = "a visitor on the loopback".into();
             visit.0.operator = from.peer.is_one_of(&[Role::Admin]);
         }

@@ -60,7 +60,9 @@ fn subject_for(peer: &Peer, r: &CertifyRequest) -> Result<Subject> {
 fn lifetime_left_to(peer: &Peer) -> Duration {
     let Issuance { begins, expires, .. } = peer.issuance;
     let is_limited = expires.saturating_sub(begins) < LIFETIME_MAX.as_secs();
-    if is_limited && matches!(peer.standing, Standing::Certified(_)) {
+    let is_for_node = matches!(peer.standing, Standing::Token(Role::Master | Role::Worker | Role::Client));
+    // The time of a node's token only limits when it may join.
+    if is_limited && matches!(peer.standing, Standing::Certified(_) | Standing::Token(_)) && !is_for_node {
         return Duration::from_secs(expires.saturating_sub(now_us() / 1_000_000));
     }
     LIFETIME_MAX
