@@ -303,9 +303,13 @@ impl Hub {
         let mut url = Some(self.api(&format!("tree/{commit}{}", encoded(path))));
         // The entries of all pages stay until the last one.
         let mut memory = DocumentMemory::new(self.spec.caller());
+        let mut paging = crate::paging::Paging::default();
         while let Some(page) = url {
             let (items, next): (Vec<TreeItem>, _) = self.document(&page, &mut memory).await?;
             url = if items.is_empty() { None } else { next };
+            if let Some(last) = items.last().filter(|_| url.is_some()) {
+                paging.advance(last.path.as_bytes(), false)?;
+            }
             crate::progress::report();
             entries.extend(entries_of(items, commit, path, time).ok_or_else(|| self.malformed("a malformed listing"))?);
             if entries.len() >= ENTRIES_MAX {

@@ -29,6 +29,7 @@ mod nfs;
 pub mod object;
 pub mod objects;
 pub mod outgoing;
+mod paging;
 pub mod payload;
 pub mod progress;
 mod retry;

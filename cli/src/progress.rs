@@ -164,7 +164,10 @@ impl Progress {
             (1, Some(one), Some(kind)) if total == 0 => Err(Error::new(kind, format!("{}: {}", one.path, one.error))),
             (n, ..) => {
                 for one in &f.listed {
-                    eprintln!("efc: failed: {}: {}", crate::table::printable(&one.path), one.error);
+                    eprintln!(
+                        "efc: failed: {}",
+                        efc_common::printable::printable(&format!("{}: {}", one.path, one.error))
+                    );
                 }
                 Err(Error::new(Kind::Io, format!("{n} paths could not be {work}, for the reasons above")))
             }

@@ -1,5 +1,6 @@
 //! Formats text in aligned columns for a terminal. Numeric columns are right-aligned.
 
+use efc_common::printable::printable;
 use std::fmt;
 
 /// A table of text. The header line is omitted if there are no column names.
@@ -22,11 +23,6 @@ impl TextTable {
     fn lines(&self) -> impl Iterator<Item = &Vec<String>> {
         Some(&self.head).filter(|h| !h.is_empty()).into_iter().chain(&self.rows)
     }
-}
-
-/// Replaces control characters, so that an unusual name cannot move the terminal's cursor.
-pub(crate) fn printable(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c }).collect()
 }
 
 fn width(cell: &str) -> usize {
@@ -67,7 +63,7 @@ mod tests {
         t.row(["w1".into(), "5 MiB".into(), "ä".into()]);
         t.row(["worker-2".into(), "512 MiB".into(), "b\x1b[2Jc".into()]);
         let text = t.to_string();
-        assert_eq!(text, "ID           USED  NAME\nw1          5 MiB  ä\nworker-2  512 MiB  b\u{fffd}[2Jc\n");
+        assert_eq!(text, "ID           USED  NAME\nw1          5 MiB  ä\nworker-2  512 MiB  b\\u{1b}[2Jc\n");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use crate::error::Context;
 use crate::parent::Parent;
+use crate::printable::printable;
 use crate::{Error, Kind, Result, log};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
@@ -65,7 +66,7 @@ impl OutputArgs {
     /// Fails if JSON cannot express the value.
     pub fn format<T: Serialize>(self, value: &T, to_text: impl FnOnce(&T) -> String) -> Result<String> {
         if !self.json {
-            return Ok(to_text(value));
+            return Ok(Vec::from_iter(to_text(value).split('\n').map(printable)).join("\n"));
         }
         serde_json::to_string_pretty(value)
             .map_err(|e| Error::new(Kind::Io, "the result cannot be encoded as JSON").caused_by(e))
@@ -83,7 +84,7 @@ impl OutputArgs {
 
 /// Prints a warning to stderr, where the user sees it even if the log goes to a file.
 pub fn warn(text: &str) {
-    eprintln!("efc: warning: {text}");
+    eprintln!("efc: warning: {}", printable(text));
 }
 
 /// Prints `text` and a newline to stdout.

@@ -6,6 +6,7 @@
 //! Only `fuse-client/src/fuse/errno.rs` maps a [`Kind`] to an errno, and only `proto/src/status.rs`
 //! maps it to a wire code. Log an error where it is *handled*, not where it is propagated.
 
+use crate::printable::Printable;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
@@ -273,7 +274,7 @@ impl Error {
 
     /// Returns the text without the details that differ between attempts, such as request ids.
     pub fn summary(&self) -> String {
-        fmt::from_fn(|f| self.write(f, true)).to_string()
+        fmt::from_fn(|f| self.write(&mut Printable(f), true)).to_string()
     }
 
     /// Returns the reason code and the summary, for [`Error::from_exit`] in another process.
@@ -306,7 +307,7 @@ impl Error {
         self.inner.kind == kind
     }
 
-    fn write(&self, f: &mut fmt::Formatter<'_>, as_summary: bool) -> fmt::Result {
+    fn write(&self, f: &mut dyn fmt::Write, as_summary: bool) -> fmt::Result {
         let ErrorDetails { message, gist, context, source, .. } = &*self.inner;
         match &gist.summary {
             Some(summary) if as_summary => f.write_str(summary)?,
@@ -332,7 +333,7 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.write(f, false)
+        self.write(&mut Printable(f), false)
     }
 }
 

@@ -6,6 +6,7 @@
 mod file;
 mod fold;
 
+use crate::printable::Printable;
 use crate::spelling::did_you_mean;
 use crate::{Error, Kind, Result};
 use std::collections::VecDeque;
@@ -13,7 +14,9 @@ use std::path::Path;
 use std::sync::{Mutex, OnceLock};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Metadata};
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::{Context, Filter, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -74,6 +77,15 @@ fn filter(level: &str) -> Result<Targets> {
     })
 }
 
+/// Formats the fields of a text line, among which are users' names.
+struct PrintableFields;
+
+impl<'w> FormatFields<'w> for PrintableFields {
+    fn format_fields<R: RecordFields>(&self, writer: Writer<'w>, fields: R) -> std::fmt::Result {
+        DefaultFields::new().format_fields(Writer::new(&mut Printable(writer)), fields)
+    }
+}
+
 /// Suppresses a harmless error that the `fuser` crate logs.
 ///
 /// If a program is killed (by Ctrl-C, for example) while it waits for a FUSE reply, the kernel
@@ -122,13 +134,12 @@ pub fn install(level: &str, format: Format, file: Option<&Path>) -> Result<()> {
     let (filter, handle) = reload::Layer::new(filter(level)?);
     let lines = tracing_subscriber::fmt::layer().with_ansi(ansi).with_writer(out);
     let lines = match format {
-        Format::Text => lines.with_filter(AbortedReplyFilter).boxed(),
+        Format::Text => lines.fmt_fields(PrintableFields).with_filter(AbortedReplyFilter).boxed(),
         Format::Json => lines.json().with_filter(AbortedReplyFilter).boxed(),
     };
-    let tail =
-        tracing_subscriber::fmt::layer().with_ansi(false).with_writer(|| TailWriter).with_filter(AbortedReplyFilter);
+    let tail = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(|| TailWriter);
+    let tail = tail.fmt_fields(PrintableFields).with_filter(AbortedReplyFilter);
     let twice = || Error::new(Kind::AlreadyExists, "a logger is already installed");
-    // The first layer formats the fields of a span for both, and the tail must get no colours.
     let logger = tracing_subscriber::registry().with(filter).with(fold::Fold).with(tail).with(lines);
     logger.try_init().map_err(|e| twice().caused_by(e))?;
     FILTER.set(handle).map_err(|_| twice())
@@ -176,6 +187,18 @@ mod tests {
             assert!(check_level(level).is_err_and(|e| e.to_string().contains(cure)), "{level}");
         }
         assert!(["WARN", "off", "info,efc_vfs=debug"].into_iter().all(|level| check_level(level).is_ok()));
+    }
+
+    #[test]
+    fn a_name_cannot_forge_a_line() {
+        let lines = Lines::default();
+        let out = lines.clone();
+        let layer = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(move || out.clone());
+        let name = "a\x1b[2J\nERROR forged";
+        let logger = tracing_subscriber::registry().with(layer.fmt_fields(PrintableFields));
+        tracing::subscriber::with_default(logger, || tracing::warn!(path = %name, "cannot read {name}"));
+        let text = String::from_utf8(lines.0.lock().expect("lock").clone()).expect("utf8");
+        assert!(text.lines().count() == 1 && !text.contains('\x1b'), "{text}");
     }
 
     #[test]

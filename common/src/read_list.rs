@@ -10,21 +10,24 @@ use std::ops::Range;
 /// The range of a line that has only a path.
 pub const WHOLE: Range<u64> = 0..FILE_BYTES_MAX;
 
+const QUOTED_BYTES_MAX: usize = 200;
+
 /// Returns the path and the range of one line, which has no line feed.
 ///
 /// # Errors
 /// Returns [`Kind::Invalid`], with the line in the message.
 pub fn parse_line(line: &[u8]) -> Result<(&[u8], Range<u64>)> {
-    let number = |text: &[u8]| str::from_utf8(text).ok()?.parse::<u64>().ok();
+    let number = |text: &[u8]| str::from_utf8(text).ok()?.trim().parse::<u64>().ok();
     let range = |offset: u64, length| Some(offset..offset.checked_add(length).filter(|end| *end <= WHOLE.end)?);
     let parsed = match Vec::from_iter(line.split(|byte| *byte == b'\t'))[..] {
-        [path] => Some((path, WHOLE)),
+        // A spreadsheet saves empty cells too.
+        [path] | [path, b""] | [path, b"", b""] => Some((path, WHOLE)),
         [path, offset, length] => number(offset).zip(number(length)).and_then(|(a, b)| Some((path, range(a, b)?))),
         _ => None,
     };
     parsed.filter(|(path, _)| !path.is_empty() && !path.contains(&0)).ok_or_else(|| {
         let text = "is neither a path, nor a path, an offset and a length with tabs between them";
-        Error::new(Kind::Invalid, format!("`{}` {text}", line.escape_ascii()))
+        Error::new(Kind::Invalid, format!("`{}` {text}", line[..line.len().min(QUOTED_BYTES_MAX)].escape_ascii()))
     })
 }
 
@@ -52,6 +55,7 @@ mod tests {
     #[test]
     fn a_line_has_a_path_and_perhaps_a_range() {
         assert_eq!(parse_line(b"a b/\xff").ok(), Some((&b"a b/\xff"[..], WHOLE)));
+        assert_eq!(parse_line(b"a \t\t").ok(), Some((&b"a "[..], WHOLE)));
         assert_eq!(parse_line(b"a\t5\t10").ok(), Some((&b"a"[..], 5..15)));
         for line in ["", "\t1\t2", "a\t1", "a\t1\t2\t3", "a\t-1\t2", "a\t1\t18446744073709551615", "a\0b"] {
             assert!(parse_line(line.as_bytes()).is_err_and(|e| e.is(Kind::Invalid)), "{line:?}");

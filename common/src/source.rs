@@ -20,7 +20,6 @@ use options::ANY;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::os::unix::fs::PermissionsExt;
 
 /// Protocol of an origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -230,27 +229,9 @@ pub struct StaticKeys {
 }
 
 impl StaticKeys {
-    /// Parses a line of a passwd file, which is `KEY_ID:KEY_SECRET` or `KEY_ID:KEY_SECRET:TOKEN`.
+    /// Parses a line of a [passwd file](crate::passwd) that names no bucket.
     pub fn parse(line: &str) -> Option<StaticKeys> {
-        let mut fields = line.trim().splitn(3, ':');
-        let id = fields.next()?;
-        let secret = fields.next()?;
-        let token = Secret::new(fields.next().unwrap_or_default());
-        (!id.is_empty() && !secret.is_empty()).then(|| StaticKeys { id: id.into(), secret: Secret::new(secret), token })
-    }
-
-    /// Reads a passwd file.
-    ///
-    /// # Errors
-    /// [`Kind::Invalid`] if the file is unreadable or malformed, or if other users may read it.
-    pub fn read(path: &str) -> Result<StaticKeys> {
-        let bad = |what: &str| Error::new(Kind::Invalid, format!("{path}: {what}"));
-        let meta = fs_err::metadata(path).map_err(|e| bad(&format!("cannot be read: {e}")))?;
-        if meta.permissions().mode() & 0o077 != 0 {
-            return Err(bad("others may read it; run chmod 600 on it"));
-        }
-        let text = fs_err::read_to_string(path).map_err(|e| bad(&format!("cannot be read: {e}")))?;
-        StaticKeys::parse(&text).ok_or_else(|| bad("must hold one line KEY_ID:KEY_SECRET or KEY_ID:KEY_SECRET:TOKEN"))
+        crate::passwd::parse_line(line).filter(|(bucket, _)| bucket.is_empty()).map(|(_, keys)| keys)
     }
 }
 

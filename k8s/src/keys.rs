@@ -137,7 +137,7 @@ impl Credential {
 fn assume(role: &CloudRole, pod: Pod<'_>) -> Result<(String, String)> {
     let AssumedRole { keys, expires } = Handle::current().block_on(role.assume(pod))?;
     let due = (since_epoch(SystemTime::now()) + since_epoch(expires)) / 2;
-    Ok((format!("{}:{}:{}\n", keys.id, keys.secret.expose(), keys.token.expose()), due.as_secs().to_string()))
+    Ok((efc_common::passwd::line_for(&keys.id, keys.secret.expose(), keys.token.expose()), due.as_secs().to_string()))
 }
 
 /// Fails if the store refuses the `new` key and still accepts the `old` one. A mistake in a Secret

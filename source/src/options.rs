@@ -12,8 +12,9 @@ use efc_catalog::trace::TraceName;
 use efc_common::cli::absolute_path;
 use efc_common::error::Context as _;
 use efc_common::host::memory_limit_bytes;
+use efc_common::passwd::PasswdFile;
 use efc_common::policy::Consistency;
-use efc_common::source::{self, SecretRef, StaticKeys};
+use efc_common::source::{self, SecretRef};
 use efc_common::spelling::did_you_mean;
 use efc_common::units::{parse_bytes, parse_duration, show_bytes};
 use efc_common::{Error, Kind, Result};
@@ -362,7 +363,7 @@ impl MountOptions {
             m.set(&name, value)?;
         }
         if let SecretRef::Passwd(path) = &m.secret {
-            StaticKeys::read(path).context("option `passwd_file`")?;
+            PasswdFile::open(path).context("option `passwd_file`")?;
         }
         m.check()?;
         Ok(m)
@@ -673,12 +674,12 @@ mod tests {
     fn a_passwd_file_must_be_private() {
         use std::os::unix::fs::PermissionsExt;
         let f = tempfile::NamedTempFile::new().expect("file");
-        std::fs::write(f.path(), "id:sec:tok\n").expect("write");
+        std::fs::write(f.path(), ":id:sec:tok\n").expect("write");
         let path = f.path().to_str().expect("utf8");
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o644)).expect("chmod");
-        assert!(StaticKeys::read(path).is_err_and(|e| e.message().contains("chmod 600")));
+        assert!(PasswdFile::open(path).is_err_and(|e| e.message().contains("chmod 600")));
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).expect("chmod");
-        let k = StaticKeys::read(path).expect("keys");
+        let k = PasswdFile::open(path).and_then(|file| file.key_for("b")).expect("keys");
         assert_eq!((k.id.as_str(), k.secret.expose(), k.token.expose()), ("id", "sec", "tok"));
     }
 }

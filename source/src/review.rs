@@ -11,7 +11,7 @@ use efc_backend::connect::Connected;
 use efc_common::host::{check_memory, doubt_disk};
 use efc_common::node::Node;
 use efc_common::policy::Consistency;
-use efc_common::source::{SourceKind, SourceSpec};
+use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -58,7 +58,6 @@ pub fn doubt_options(options: &MountOptions, layout: &MountLayout, consistency: 
         let given = names.split(' ').filter(|name| options.given.contains(name));
         doubts.extend(given.map(|name| format!("option `{name}` has no effect: {why}")));
     }
-    doubts.extend(layout.sources().find_map(|source| doubt_endpoint(&source.spec)));
     if let Some(dir) = &options.cache_dir {
         doubts.extend(doubt_disk("option `cache_size`", dir, options.cache_size_bytes));
     }
@@ -69,19 +68,6 @@ pub fn doubt_options(options: &MountOptions, layout: &MountLayout, consistency: 
         tracing::warn!("{doubt}");
     }
     doubts
-}
-
-/// Returns a doubt if `source` has got the public endpoint of OSS only because it names a region.
-pub fn doubt_endpoint(source: &SourceSpec) -> Option<String> {
-    if source.kind != SourceKind::Oss || source.option("endpoint").is_some() {
-        return None;
-    }
-    let public = &source.endpoint;
-    let internal = public.replace(".aliyuncs.com", "-internal.aliyuncs.com");
-    Some(format!(
-        "Alibaba Cloud bills the traffic of {public}; inside that region, set endpoint={internal}. To stay with the \
-         public one, name it as the endpoint"
-    ))
 }
 
 /// Returns a doubt if `source` is a prefix without objects. A bucket cannot tell a misspelt prefix

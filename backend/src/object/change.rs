@@ -130,9 +130,6 @@ impl Objects for ObjectBackend {
         let ParsedLocator::Directory(prefix) = parse_locator(dir) else { return Err(not_a_directory()) };
         let cursor = from.as_deref().map_or(Ok(Cursor::default()), Cursor::decode)?;
         let listing = self.list_keys(prefix, false, PAGE_KEYS, &cursor.token).await?;
-        if listing.next.as_ref().is_some_and(|next| *next == cursor.token) {
-            return Err(Error::new(Kind::Corrupt, "the server's listing does not advance"));
-        }
         let entry = |object: super::list::Object| {
             let name = Bytes::copy_from_slice(&names::encode(split_prefix(&object.key).1, false));
             Entry { name, node: directory::file_node(object) }

@@ -59,6 +59,8 @@ use tracing::{debug, debug_span, trace};
 
 /// The maximum number of redirects that one request follows.
 const REDIRECTS_MAX: usize = 4;
+/// Outside its region, the internal endpoint of OSS is silent. Inside, this allows for a lost packet.
+const INTERNAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A smaller difference between two clocks does not explain a refused signature.
 const SKEW_SECS_MIN: u64 = 10;
 /// The number of headers that the client adds to a typical request.
@@ -170,6 +172,10 @@ pub(crate) struct BucketClient {
     signer: Option<RequestSigner>,
     /// Replaces `route` and `signer`, once the store has named the region.
     other_region: OnceLock<OtherRegion>,
+    /// The route inside the bucket's region of OSS, if the source names no endpoint.
+    internal: Option<Route>,
+    /// Whether that route answers. It then replaces `route`, whose traffic is billed.
+    is_inside: tokio::sync::OnceCell<bool>,
     pub(crate) keys: Signer,
     /// The seconds by which the store's clock is ahead of ours, once it has refused our time.
     skew: AtomicI64,
@@ -202,14 +208,20 @@ impl BucketClient {
         let (scheme, service, path) = split_endpoint(&spec.endpoint);
         let pools = Pools::new(spec);
         let mut path = Vec::from_iter(percent_decode_str(path));
-        let host = if dialect == Dialect::Google {
-            pools.host(scheme, service)?
-        } else if dialect == Dialect::Azure || path_style(spec, scheme, service)? {
+        let has_path_style =
+            dialect == Dialect::Azure || dialect != Dialect::Google && path_style(spec, scheme, service)?;
+        if has_path_style {
             path.extend(format!("/{}", spec.bucket).bytes());
-            pools.host(scheme, service)?
-        } else {
-            pools.host(scheme, &format!("{}.{service}", spec.bucket))?
+        }
+        let route_through = |service: &str| {
+            let has_own_host = dialect != Dialect::Google && !has_path_style;
+            let name = if has_own_host { format!("{}.{service}", spec.bucket) } else { service.into() };
+            pools.host(scheme, &name).map(|host| Route { host, path: sign::encode_path(&path) + "/" })
         };
+        let route = route_through(service)?;
+        let is_free_to_choose = dialect == Dialect::Oss && spec.option("endpoint").is_none();
+        let region = service.strip_suffix(".aliyuncs.com").filter(|_| is_free_to_choose);
+        let internal = region.map(|region| route_through(&format!("{region}-internal.aliyuncs.com"))).transpose()?;
         let keys = Signer::new(credentials);
         let about =
             StoreInfo { bucket: spec.bucket.clone(), endpoint: spec.endpoint.clone(), credentials: keys.label() };
@@ -218,7 +230,9 @@ impl BucketClient {
         Ok(BucketClient {
             caller: spec.caller(),
             pools,
-            route: Route { host, path: sign::encode_path(&path) + "/" },
+            route,
+            internal,
+            is_inside: tokio::sync::OnceCell::new(),
             signer,
             other_region: OnceLock::new(),
             keys,
@@ -326,7 +340,7 @@ impl BucketClient {
             Method::PUT if self.wants_md5.load(Relaxed) => Some(hashed(&call.body, sign::md5).await?),
             _ => None,
         };
-        let mut route = Cow::Borrowed(self.other_region.get().map_or(&self.route, |other| &other.route));
+        let mut route = Cow::Borrowed(self.usual_route().await);
         for _ in 0..=REDIRECTS_MAX {
             let request = self.request(&route, call, held, &payload, md5.as_deref())?;
             let answer = self.transmit(&route, call, request).await?;
@@ -350,6 +364,30 @@ impl BucketClient {
             }
         }
         Err(invalid(format!("{} redirects in a circle: set endpoint= to the bucket's own", self.about.endpoint)))
+    }
+
+    async fn usual_route(&self) -> &Route {
+        if let Some(internal) = &self.internal
+            && *self.is_inside.get_or_init(|| self.answers(internal)).await
+        {
+            return internal;
+        }
+        self.other_region.get().map_or(&self.route, |other| &other.route)
+    }
+
+    /// Returns whether anything answers an unsigned request on the `internal` route.
+    async fn answers(&self, internal: &Route) -> bool {
+        let call = StoreRequest::new(Method::HEAD, b"");
+        let ask = async { self.transmit(internal, &call, self.request(internal, &call, None, "", None)?).await };
+        let answers = matches!(tokio::time::timeout(INTERNAL_TIMEOUT, ask).await, Ok(Ok(_)));
+        if !answers {
+            tracing::info!(
+                endpoint = self.about.endpoint,
+                "the internal endpoint does not answer; Alibaba Cloud \
+                bills the traffic of the public one"
+            );
+        }
+        answers
     }
 
     /// Returns the way to the bucket's own region, if `answer` is Amazon's refusal for another one.

@@ -195,10 +195,10 @@ impl Credentials {
             (SecretRef::Anonymous, _) => KeySource::Anonymous,
             (secret, _) => {
                 let is_env = *secret == SecretRef::Env;
-                match is_env.then(|| environment::keys(spec.kind, &env)).flatten() {
+                match is_env.then(|| environment::keys(spec.kind, &env)).transpose()?.flatten() {
                     Some(keys) => fixed(keys)?,
                     None => {
-                        let loader = Loader::new(secret, spec.kind, env)?;
+                        let loader = Loader::new(spec, env)?;
                         KeySource::Renewed { loader: Arc::new(loader), state: Mutex::default() }
                     }
                 }

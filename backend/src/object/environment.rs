@@ -9,16 +9,15 @@
 
 use super::client::Dialect;
 use super::credentials::{BEARER, NO_TOKEN, SAS, keys_with};
+use super::ossutil::Ossutil;
+use super::profile::AwsProfile;
 use super::settings::{host_name, region_in, split_endpoint};
 use efc_common::source::{Secret, SourceKind, StaticKeys, amazon};
+use efc_common::text_file::{SETTINGS_BYTES_MAX, TextFile};
 use efc_common::{Error, Kind, Result};
-use futures::FutureExt;
-use reqsign_aws_v4::{Profile, SharedConfig};
-use reqsign_core::{Context, Env, FileRead, OsEnv};
+use reqsign_core::{Env, FileRead, OsEnv};
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
-
-const PROFILE: &str = "AWS_PROFILE";
 
 /// A field of Azure's connection string, and the variables that can hold the same.
 type AzureSetting = (&'static str, &'static [&'static str]);
@@ -54,7 +53,10 @@ fn options(source: &str, given: &BTreeMap<String, String>, env: impl Env + Clone
         Some(("hf", _)) => return only(&[("endpoint", variable(&env, "HF_ENDPOINT"))]),
         _ if given.contains_key("endpoint") && given.contains_key("region") => return Ok(BTreeMap::new()),
         Some(("s3", _)) => (Dialect::S3, of_aws(env, given.get("region"))?),
-        Some(("oss", _)) => (Dialect::Oss, of_oss(&env)),
+        Some(("oss", _)) if given.get("endpoint").is_some_and(|e| region_in(Dialect::Oss, host_of(e)).is_some()) => {
+            return Ok(BTreeMap::new());
+        }
+        Some(("oss", _)) => (Dialect::Oss, of_oss(&env)?),
         _ => return Ok(BTreeMap::new()),
     };
     let endpoint = if given.contains_key("endpoint") { None } else { endpoint };
@@ -70,55 +72,43 @@ fn host_of(endpoint: &str) -> &str {
     host_name(split_endpoint(endpoint).1)
 }
 
-/// An environment in which `AWS_DEFAULT_PROFILE` stands in for a missing `AWS_PROFILE`.
-///
-/// boto3 and the AWS CLI read both. reqsign would sign with the profile `default` instead.
+/// An environment in which one variable has another value, or none.
 #[derive(Debug, Clone)]
-pub(super) struct WithDefaultProfile<E>(pub(super) E);
+pub(super) struct Overridden<E> {
+    pub(super) env: E,
+    pub(super) name: &'static str,
+    pub(super) value: Option<String>,
+}
 
-impl<E: Env> Env for WithDefaultProfile<E> {
+impl<E: Env> Env for Overridden<E> {
     fn var(&self, name: &str) -> Option<String> {
-        if name == PROFILE {
-            return variable(&self.0, PROFILE).or_else(|| variable(&self.0, "AWS_DEFAULT_PROFILE"));
-        }
-        self.0.var(name)
+        if name == self.name { self.value.clone() } else { self.env.var(name) }
     }
 
     fn vars(&self) -> HashMap<String, String> {
-        let mut all = self.0.vars();
-        if let Some(profile) = self.var(PROFILE) {
-            all.insert(PROFILE.into(), profile);
-        }
+        let mut all = self.env.vars();
+        all.remove(self.name);
+        all.extend(self.value.clone().map(|value| (self.name.into(), value)));
         all
     }
 
     fn home_dir(&self) -> Option<PathBuf> {
-        self.0.home_dir()
+        self.env.home_dir()
     }
-}
-
-/// Returns the profile that the AWS configuration selects, which is empty if there is none.
-pub(super) fn aws_profile(env: impl Env) -> Result<Profile> {
-    let context = Context::new().with_file_read(FileReader).with_env(WithDefaultProfile(env));
-    let invalid = || {
-        let text = "the AWS configuration (~/.aws/config, ~/.aws/credentials) cannot be parsed: fix it, or set \
-            endpoint=, region= and the keys";
-        Error::new(Kind::Invalid, text)
-    };
-    // Files are read synchronously, so the future completes immediately.
-    SharedConfig::new().load(&context).now_or_never().ok_or_else(invalid)?.map_err(|e| invalid().caused_by(e))
 }
 
 /// Returns the endpoint and region for S3. A `given` region comes first.
 fn of_aws(env: impl Env + Clone, given: Option<&String>) -> Result<(Option<String>, Option<String>)> {
-    let profile = aws_profile(env.clone())?;
+    let profile = AwsProfile::read(env.clone())?;
     let text = |value: Option<&str>| value.filter(|v| !v.is_empty()).map(str::to_string);
     let is_on = |setting: &str| {
-        let value = variable(&env, &format!("AWS_{}", setting.to_uppercase())).or_else(|| text(profile.get(setting)));
+        let value = variable(&env, &format!("AWS_{}", setting.to_uppercase())).or_else(|| profile.of_s3(setting));
         value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
     };
-    let region = text(profile.region());
-    let configured = variable(&env, "AWS_ENDPOINT_URL_S3").or_else(|| text(profile.endpoint_url()));
+    let region = text(profile.own.region());
+    let in_variables = variable(&env, "AWS_ENDPOINT_URL_S3").or_else(|| variable(&env, "AWS_ENDPOINT_URL"));
+    let configured =
+        in_variables.or_else(|| profile.endpoint_of("s3")).or_else(|| text(profile.own.get("endpoint_url")));
     if configured.is_some() && !is_on("ignore_configured_endpoint_urls") {
         return Ok((configured, region));
     }
@@ -132,17 +122,17 @@ fn of_aws(env: impl Env + Clone, given: Option<&String>) -> Result<(Option<Strin
 }
 
 /// Returns the endpoint and region for OSS.
-fn of_oss(env: &impl Env) -> (Option<String>, Option<String>) {
-    let file = Ossutil::read(env);
-    let value = |name, field| variable(env, name).or_else(|| file.get(field));
-    (value("OSS_ENDPOINT", "endpoint"), value("OSS_REGION", "region"))
+fn of_oss(env: &impl Env) -> Result<(Option<String>, Option<String>)> {
+    let file = Ossutil::read(env)?;
+    let value = |name, field| variable(env, name).or_else(|| file.as_ref()?.get(field));
+    Ok((value("OSS_ENDPOINT", "endpoint"), value("OSS_REGION", "region")))
 }
 
 /// Returns the access keys in the store's usual environment variables. For S3 these are
 /// `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_SESSION_TOKEN`. For OSS they are
 /// `OSS_ACCESS_KEY_ID`, `OSS_ACCESS_KEY_SECRET` and `OSS_SESSION_TOKEN`, or their `ALIBABA_CLOUD_`
 /// counterparts, or else the keys in ossutil's file.
-pub(super) fn keys(kind: SourceKind, env: &impl Env) -> Option<StaticKeys> {
+pub(super) fn keys(kind: SourceKind, env: &impl Env) -> Result<Option<StaticKeys>> {
     const AWS: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
     const OSS: [&str; 3] = ["OSS_ACCESS_KEY_ID", "OSS_ACCESS_KEY_SECRET", "OSS_SESSION_TOKEN"];
     const ALIBABA: [&str; 3] =
@@ -152,23 +142,28 @@ pub(super) fn keys(kind: SourceKind, env: &impl Env) -> Option<StaticKeys> {
         SourceKind::Azure => {
             let key =
                 azure(env, AZURE_ACCOUNT).zip(azure(env, AZURE_KEY)).map(|(account, key)| keys_with(&account, key));
-            return key.or_else(|| Some(keys_with(SAS, azure(env, AZURE_SAS)?)));
+            return Ok(key.or_else(|| Some(keys_with(SAS, azure(env, AZURE_SAS)?))));
         }
-        SourceKind::Google => return variable(env, "GOOGLE_OAUTH_ACCESS_TOKEN").map(|token| keys_with(BEARER, token)),
-        SourceKind::Hub => return Some(keys_with(BEARER, hub_token(env).unwrap_or(NO_TOKEN.into()))),
+        SourceKind::Google => {
+            return Ok(variable(env, "GOOGLE_OAUTH_ACCESS_TOKEN").map(|token| keys_with(BEARER, token)));
+        }
+        SourceKind::Hub => return Ok(Some(keys_with(BEARER, hub_token(env)?.unwrap_or(NO_TOKEN.into())))),
         _ => &[AWS],
     };
     let found = sets.iter().find_map(|set| complete(set.map(|name| variable(env, name))));
-    found.or_else(|| {
-        let file = (kind == SourceKind::Oss).then(|| Ossutil::read(env))?;
-        complete(["accessKeyID", "accessKeySecret", "stsToken"].map(|field| file.get(field)))
-    })
+    if found.is_some() || kind != SourceKind::Oss {
+        return Ok(found);
+    }
+    if let Some([id, secret, _]) = sets.iter().find(|set| set[..2].iter().any(|name| variable(env, name).is_some())) {
+        return Err(Error::new(Kind::Invalid, format!("set both {id} and {secret}, or neither")));
+    }
+    Ossutil::read(env)?.map_or(Ok(None), |file| file.keys())
 }
 
 /// Returns the keys in this process's environment, if a server learns no secret from requests that
 /// use them. That holds for lasting keys of S3 and OSS, which only sign. A token is sent as it is.
 pub fn signing_keys_from_env(kind: SourceKind) -> Option<StaticKeys> {
-    keys(kind, &OsEnv).filter(|keys| kind.is_like_s3() && keys.token.expose().is_empty())
+    keys(kind, &OsEnv).ok()?.filter(|keys| kind.is_like_s3() && keys.token.expose().is_empty())
 }
 
 fn azure(env: &impl Env, (field, variables): AzureSetting) -> Option<String> {
@@ -179,13 +174,14 @@ fn azure(env: &impl Env, (field, variables): AzureSetting) -> Option<String> {
 }
 
 /// Returns the token in `HF_TOKEN`, or the one that `hf auth login` has stored.
-fn hub_token(env: &impl Env) -> Option<String> {
-    variable(env, "HF_TOKEN").or_else(|| {
-        let home =
-            variable(env, "HF_HOME").map(PathBuf::from).or_else(|| Some(env.home_dir()?.join(".cache/huggingface")));
-        let file = variable(env, "HF_TOKEN_PATH").map(PathBuf::from).or_else(|| Some(home?.join("token")));
-        Some(fs_err::read_to_string(file?).ok()?.trim().to_string()).filter(|token| !token.is_empty())
-    })
+fn hub_token(env: &impl Env) -> Result<Option<String>> {
+    if let Some(token) = variable(env, "HF_TOKEN") {
+        return Ok(Some(token));
+    }
+    let home = variable(env, "HF_HOME").map(PathBuf::from).or_else(|| Some(env.home_dir()?.join(".cache/huggingface")));
+    let path = variable(env, "HF_TOKEN_PATH").map(PathBuf::from).or_else(|| Some(home?.join("token")));
+    let Some(file) = path.map(TextFile::if_present).transpose()?.flatten() else { return Ok(None) };
+    Ok(Some(file.text()?.trim().to_string()).filter(|token| !token.is_empty()))
 }
 
 fn complete([id, secret, token]: [Option<String>; 3]) -> Option<StaticKeys> {
@@ -196,34 +192,14 @@ pub(super) fn variable(env: &impl Env, name: &str) -> Option<String> {
     env.var(name).filter(|v| !v.is_empty())
 }
 
-/// The fields of `~/.ossutilconfig`. ossutil 2 calls the section `default`, ossutil 1 calls it
-/// `Credentials`.
-struct Ossutil(Vec<(String, String)>);
-
-impl Ossutil {
-    /// Reads the file. The result is empty if the file is missing or invalid.
-    fn read(env: &impl Env) -> Ossutil {
-        let path = variable(env, "OSSUTIL_CONFIG_FILE").map(Into::into);
-        let path = path.or_else(|| Some(env.home_dir()?.join(".ossutilconfig")));
-        let text = path.and_then(|path| fs_err::read_to_string(path).ok()).unwrap_or_default();
-        let file = ini::Ini::load_from_str_noescape(&text).unwrap_or_default();
-        let section = ["default", "Credentials"].into_iter().find_map(|name| file.section(Some(name)));
-        Ossutil(section.map_or_else(Vec::new, |s| s.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect()))
-    }
-
-    fn get(&self, field: &str) -> Option<String> {
-        let found = self.0.iter().find(|(name, value)| name.eq_ignore_ascii_case(field) && !value.is_empty());
-        found.map(|(_, value)| value.clone())
-    }
-}
-
 /// Reads small local files without a runtime. Its errors name the path.
 #[derive(Debug)]
 pub(super) struct FileReader;
 
 impl FileRead for FileReader {
     async fn file_read(&self, path: &str) -> reqsign_core::Result<Vec<u8>> {
-        fs_err::read(path).map_err(|e| reqsign_core::Error::unexpected("the file cannot be read").with_source(e))
+        let bytes = TextFile::open(path, SETTINGS_BYTES_MAX).and_then(|file| Ok(file.text()?.into()));
+        bytes.map_err(|e| reqsign_core::Error::unexpected("the file cannot be read").with_source(e))
     }
 }
 
@@ -260,6 +236,17 @@ mod tests {
             assert_eq!(found("s3://b", &[], home_dir, &[(name, "lab")]), "endpoint=http://lab region=ap-south-1");
         }
 
+        let profile = "[default]\nendpoint_url = http://any\nservices = own\n";
+        let services = "[services own]\nsts =\n  endpoint_url = http://sts\ns3 =\n  endpoint_url = http://own\n";
+        for text in [format!("{profile}{services}"), format!("\u{feff}{profile}\n{services}").replace('\n', " \r\n")] {
+            std::fs::write(home.path().join(".aws/config"), text).expect("write");
+            assert_eq!(found("s3://b", &[], home_dir, &[]), "endpoint=http://own");
+            assert_eq!(found("s3://b", &[], home_dir, &all), "endpoint=http://all region=eu-west-1");
+        }
+        std::fs::write(home.path().join(".aws/config"), profile).expect("write");
+        let env = StaticEnv { home_dir: home_dir.map(Into::into), envs: Default::default() };
+        assert!(options("s3://b", &BTreeMap::new(), env).is_err_and(|e| e.message().contains("[services own]")));
+
         let text = "[Credentials]\nlanguage=EN\nendpoint=oss-cn-beijing.aliyuncs.com\naccessKeyID=a\naccessKeySecret=s\nstsToken=t\n";
         std::fs::write(home.path().join(".ossutilconfig"), text).expect("write");
         assert_eq!(found("oss://b", &[], home_dir, &[]), "endpoint=oss-cn-beijing.aliyuncs.com");
@@ -268,7 +255,7 @@ mod tests {
             "endpoint=http://h region=r"
         );
         let env = StaticEnv { home_dir: home_dir.map(Into::into), envs: Default::default() };
-        let keys = keys(SourceKind::Oss, &env).expect("keys");
+        let keys = keys(SourceKind::Oss, &env).unwrap().expect("keys");
         assert_eq!((keys.id.as_str(), keys.secret.expose(), keys.token.expose()), ("a", "s", "t"));
     }
 }

@@ -46,7 +46,9 @@ mod listed;
 mod metadata;
 pub(crate) mod multipart;
 mod order;
+mod ossutil;
 mod probe;
+mod profile;
 mod put;
 mod read;
 mod rename;
@@ -265,9 +267,6 @@ impl Backend for ObjectBackend {
         if from.is_none() && listing.len() == 0 && listing.next.is_none() && !prefix.is_empty() && *prefix != self.path
         {
             return Err(Error::new(Kind::NotFound, "no key has this prefix any more"));
-        }
-        if listing.next.as_ref().is_some_and(|next| *next == cursor.token) {
-            return Err(Error::new(Kind::Corrupt, "the server's listing does not advance"));
         }
         let has_attributes =
             cursor.has_attributes || from.is_none() && self.may_have_attributes(prefix, &listing).await?;

@@ -236,17 +236,15 @@ impl ObjectBackend {
     async fn uploads_below(&self, prefix: &[u8]) -> Result<Vec<OpenUpload>> {
         let mut all = Vec::new();
         let mut marker: Option<(Vec<u8>, String)> = None;
+        let mut paging = crate::paging::Paging::default();
         loop {
             let page = self.uploads_page(prefix, marker.as_ref()).await?;
+            let is_empty = page.uploads.is_empty();
             // Some servers ignore the prefix.
             all.extend(page.uploads.into_iter().filter(|u| u.locator.starts_with(&self.path)));
-            match page.next {
-                None => return Ok(all),
-                next if next == marker => {
-                    return Err(Error::new(Kind::Corrupt, "the server's list of uploads does not advance"));
-                }
-                next => marker = next,
-            }
+            let Some((key, id)) = &page.next else { return Ok(all) };
+            paging.advance(&[key, id.as_bytes()].concat(), is_empty)?;
+            marker = page.next;
         }
     }
 

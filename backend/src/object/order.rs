@@ -10,6 +10,7 @@
 use super::client::{Dialect, StoreRequest};
 use super::list::{ListResponse, Object};
 use super::{ObjectBackend, PAGE_KEYS, azure, google, head_version};
+use crate::paging::Paging;
 use efc_common::{Error, Kind, Result};
 
 /// The number of keys listed for a lookup. This usually covers the object, a directory of the same
@@ -64,6 +65,7 @@ impl ObjectBackend {
     /// `fold` is set, keys are grouped into common prefixes at the next `/`, and are in byte order.
     pub(super) async fn list_keys(&self, prefix: &[u8], fold: bool, max: usize, token: &str) -> Result<ListResponse> {
         let mut all = ListResponse::default();
+        let (mut paging, token) = Paging::split(token);
         let mut token = token.to_string();
         let mut size = max;
         for requests in 1.. {
@@ -72,6 +74,10 @@ impl ObjectBackend {
                 Dialect::Azure => azure::list(&self.client, prefix, fold, size, &token).await?,
                 Dialect::Google => google::list(&self.client, prefix, fold, size, &token).await?,
             };
+            if let Some(next) = &page.next {
+                // A store may repeat a prefix, but never an object, whatever its tokens are.
+                paging.advance(page.objects.last().map_or(next.as_bytes(), |last| &last.key), page.len() == 0)?;
+            }
             all.objects.extend(page.objects);
             all.prefixes.extend(page.prefixes);
             all.unusable.extend(page.unusable);
@@ -82,9 +88,6 @@ impl ObjectBackend {
                 break;
             }
             let Some(next) = &all.next else { break };
-            if *next == token {
-                return Err(Error::new(Kind::Corrupt, "the server's listing does not advance"));
-            }
             if all.len().max(requests) >= SORTED_MAX {
                 let text = "the store lists its keys out of order, and this directory has too many to sort";
                 return Err(Error::new(Kind::Exhausted, text).with("prefix", prefix.escape_ascii()));
@@ -96,6 +99,7 @@ impl ObjectBackend {
             all.objects.sort_by(|a, b| a.key.cmp(&b.key));
             all.prefixes.sort();
         }
+        all.next = all.next.map(|next| paging.wrap(&next));
         Ok(all)
     }
 }

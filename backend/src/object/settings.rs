@@ -21,6 +21,10 @@ const VENDORS: [(&str, &str); 9] = [
     ("", ".linodeobjects.com"),
 ];
 
+/// The domains of Tencent, Huawei, Alibaba and Volcano Engine, which refuse a bucket in the path.
+const WITHOUT_PATH_STYLE: [&str; 5] =
+    [".myqcloud.com", ".myhuaweicloud.com", ".aliyuncs.com", ".volces.com", ".ivolces.com"];
+
 /// Parses a boolean option.
 pub(super) fn flag(spec: &SourceSpec, name: &str) -> Result<Option<bool>> {
     match spec.option(name) {
@@ -108,6 +112,7 @@ pub(super) fn path_style(spec: &SourceSpec, scheme: &str, service: &str) -> Resu
         // A host name has no colon or underscore, and ignores case.
         None if spec.bucket.bytes().any(|b| b.is_ascii_uppercase() || b":_".contains(&b)) => Ok(true),
         None if spec.kind != SourceKind::S3 || spec.is_directory_bucket() => Ok(false),
+        None if WITHOUT_PATH_STYLE.iter().any(|domain| name.ends_with(domain)) => Ok(false),
         // A wildcard certificate does not match a bucket name that contains a dot.
         None if scheme == "https" && spec.bucket.contains('.') => Ok(true),
         // Amazon's endpoints for FIPS have no path style.

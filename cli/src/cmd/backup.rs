@@ -9,6 +9,7 @@ use clap::Args;
 use efc_backend::connect::{Connected, connect_counted};
 use efc_backend::objects::{Condition, Metadata};
 use efc_common::id::ContentId;
+use efc_common::text_file::TextFile;
 use efc_common::units::now_us;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::RestoreRequest;
@@ -16,7 +17,8 @@ use fs_err::os::unix::fs::OpenOptionsExt;
 use fs_err::{self as fs, File, OpenOptions};
 use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
-use std::io::{Read, Write};
+use std::borrow::Borrow;
+use std::io::Write;
 use std::path::Path;
 
 const MAGIC: &str = "efc-backup";
@@ -73,27 +75,42 @@ fn checksum(body: &[u8]) -> String {
     ContentId::of(&[body]).to_string()
 }
 
+/// Returns the text that the checksum covers.
+fn body(header: &str, parts: &[impl Borrow<str>]) -> String {
+    format!("{header}\n{}\n", parts.join("\n"))
+}
+
 fn encode(header: &Header, parts: &[String]) -> Result<Vec<u8>> {
     let header =
         serde_json::to_string(header).map_err(|e| Error::new(Kind::Io, "cannot encode a backup").caused_by(e))?;
-    let body = format!("{header}\n{}\n", parts.join("\n"));
+    let body = body(&header, parts);
     Ok(format!("{MAGIC} {FORMAT} {}\n{body}", checksum(body.as_bytes())).into_bytes())
 }
 
-/// Verifies a backup, and returns its header and its parts.
-fn decode(bytes: &[u8]) -> Result<(Header, Vec<&str>)> {
-    let refuse = |text: &str| Error::new(Kind::Invalid, text);
-    let damaged = || refuse("the backup is damaged; use an earlier one");
-    let rest = bytes.strip_prefix(MAGIC.as_bytes()).ok_or_else(|| refuse("this is not a file from `efc backup`"))?;
-    let (first, body) = str::from_utf8(rest).ok().and_then(|text| text.split_once('\n')).ok_or_else(damaged)?;
-    match first.split(' ').collect::<Vec<_>>()[..] {
-        ["", FORMAT, sum] if sum == checksum(body.as_bytes()) => {}
-        ["", format, ..] if format != FORMAT => return Err(refuse("the backup has an unknown format; upgrade EFC")),
-        _ => return Err(damaged()),
+/// A backup whose checksum is right.
+struct Backup<'a> {
+    checksum: &'a str,
+    header: Header,
+    parts: Vec<&'a str>,
+}
+
+fn decode(file: &TextFile) -> Result<Backup<'_>> {
+    let damaged = || file.error("the backup is damaged; use an earlier one");
+    let mut lines = file.lines()?.map(|(_, line)| line);
+    let sum = match Vec::from_iter(lines.next().unwrap_or_default().split(' '))[..] {
+        [MAGIC, FORMAT, sum] => sum,
+        [MAGIC, format, ..] if format != FORMAT => {
+            return Err(file.error("the backup has an unknown format; upgrade EFC"));
+        }
+        [MAGIC, ..] => return Err(damaged()),
+        _ => return Err(file.error("this is not a file from `efc backup`")),
+    };
+    let header = lines.next().unwrap_or_default();
+    let parts = Vec::from_iter(lines);
+    if sum != checksum(body(header, &parts).as_bytes()) {
+        return Err(damaged());
     }
-    let mut lines = body.lines();
-    let header = serde_json::from_str(lines.next().unwrap_or_default()).map_err(|e| damaged().caused_by(e))?;
-    Ok((header, lines.collect()))
+    Ok(Backup { checksum: sum, header: serde_json::from_str(header).map_err(|e| damaged().caused_by(e))?, parts })
 }
 
 /// Returns a hash of each authority that this command trusts.
@@ -131,20 +148,15 @@ impl StoreArgs {
         objects.put(&locator, vec![Bytes::from(bytes)], &Metadata::default(), &Condition::Any).await.map(drop)
     }
 
-    async fn read(&self, from: &str) -> Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        if from == "-" {
-            std::io::stdin().take(BYTES_MAX).read_to_end(&mut bytes)?;
-        } else if from.contains("://") {
-            let (Connected { backend, .. }, name) = self.connect(from).await?;
-            let node = backend.lookup(&backend.root().await?.locator, name).await?;
-            let stream = backend.read(&node.locator, &node.version, 0..node.attr.size.min(BYTES_MAX)).await?;
-            bytes = stream.try_collect::<Vec<Bytes>>().await?.concat();
-        } else {
+    async fn read(&self, from: &str) -> Result<TextFile> {
+        if !from.contains("://") {
             self.refuse_for("a file")?;
-            File::open(from)?.take(BYTES_MAX).read_to_end(&mut bytes)?;
+            return TextFile::from_argument(from, BYTES_MAX);
         }
-        Ok(bytes)
+        let (Connected { backend, .. }, name) = self.connect(from).await?;
+        let node = backend.lookup(&backend.root().await?.locator, name).await?;
+        let stream = backend.read(&node.locator, &node.version, 0..node.attr.size.min(BYTES_MAX + 1)).await?;
+        TextFile::read(from, &stream.try_collect::<Vec<Bytes>>().await?.concat()[..], BYTES_MAX)
     }
 }
 
@@ -181,7 +193,7 @@ pub(crate) async fn save(context: &Context, args: BackupArgs) -> Result<()> {
     // A scheduled backup may run after the masters have lost their disks, and before the restore.
     if datasets + volumes == 0
         && (path.contains("://") || Path::new(&path).is_file())
-        && let Ok(Ok((old, _))) = args.store.read(&path).await.as_deref().map(decode)
+        && let Ok(Ok(Backup { header: old, .. })) = args.store.read(&path).await.as_ref().map(decode)
         && old.cluster != header.cluster
         && old.datasets + old.volumes > 0
     {
@@ -197,8 +209,8 @@ pub(crate) async fn save(context: &Context, args: BackupArgs) -> Result<()> {
 pub(crate) async fn restore(context: &Context, args: RestoreArgs) -> Result<()> {
     let master = context.master()?;
     let path = &args.from;
-    let bytes = args.store.read(path).await.map_err(|e| e.with("backup", path))?;
-    let (header, parts) = decode(&bytes).map_err(|e| e.with("backup", path))?;
+    let file = args.store.read(path).await.map_err(|e| e.with("backup", path))?;
+    let Backup { checksum: backup, header, parts } = decode(&file)?;
     let ours = authorities(context)?;
     let theirs = &header.authorities;
     let is_foreign = !ours.is_empty() && !theirs.is_empty() && !ours.iter().any(|hash| theirs.contains(hash));
@@ -207,11 +219,10 @@ pub(crate) async fn restore(context: &Context, args: RestoreArgs) -> Result<()> 
             authority since, add --other-authority";
         return Err(Error::new(Kind::Invalid, text).with("backup", path));
     }
-    let backup = checksum(&bytes);
     let attempt = rand::random();
     for (i, part) in parts.iter().enumerate() {
         let request =
-            RestoreRequest { backup: backup.clone(), attempt, part: (*part).into(), last: i + 1 == parts.len() };
+            RestoreRequest { backup: backup.into(), attempt, part: (*part).into(), last: i + 1 == parts.len() };
         master.restore(&request).await.map_err(|e| match i {
             0 => e,
             _ => Error::new(e.kind(), "only a part of the backup was restored; run the command again").caused_by(e),
@@ -226,17 +237,27 @@ pub(crate) async fn restore(context: &Context, args: RestoreArgs) -> Result<()> 
 mod tests {
     use super::*;
 
+    fn parts(bytes: &[u8]) -> Option<(Header, String)> {
+        let file = TextFile::read("backup", bytes, BYTES_MAX).ok()?;
+        decode(&file).ok().map(|backup| (backup.header, backup.parts.join(" ")))
+    }
+
     #[test]
-    fn every_cut_and_every_flipped_bit_is_noticed() {
+    fn every_cut_and_every_flipped_bit_is_noticed_but_no_editor() {
         let header = Header { cluster: "c".into(), created_ms: 1, datasets: 2, volumes: 3, authorities: Vec::new() };
-        let bytes = encode(&header, &["[1]".into(), "[2]".into()]).expect("encode");
-        assert_eq!(decode(&bytes).expect("decode"), (header, vec!["[1]", "[2]"]));
+        let text = String::from_utf8(encode(&header, &["[1]".into(), "[2]".into()]).expect("encode")).expect("text");
+        let whole = Some((header, "[1] [2]".into()));
+        for saved in [text.clone(), format!("\u{feff}{text}"), text.replace('\n', " \r\n\r\n"), text.trim_end().into()]
+        {
+            assert_eq!(parts(saved.as_bytes()), whole, "{saved:?}");
+        }
+        let bytes = text.trim_end().as_bytes();
         for at in 0..bytes.len() {
-            assert!(decode(&bytes[..at]).is_err(), "cut at {at}");
+            assert_eq!(parts(&bytes[..at]), None, "cut at {at}");
             for bit in 0..8 {
-                let mut flipped = bytes.clone();
+                let mut flipped = bytes.to_vec();
                 flipped[at] ^= 1 << bit;
-                assert!(decode(&flipped).is_err(), "bit {bit} of byte {at}");
+                assert_eq!(parts(&flipped), None, "bit {bit} of byte {at}");
             }
         }
     }
@@ -245,7 +266,7 @@ mod tests {
     fn fuzz_backups() {
         let header = r#"{"cluster":"c","created_ms":1,"datasets":2,"volumes":3,"authorities":["a"]}"#;
         efc_samples::fuzz(&[header.to_string() + "\n[]\n"], |body| {
-            _ = (decode(body), decode(&[format!("{MAGIC} {FORMAT} {}\n", checksum(body)).as_bytes(), body].concat()));
+            _ = (parts(body), parts(&[format!("{MAGIC} {FORMAT} {}\n", checksum(body)).as_bytes(), body].concat()));
         });
     }
 }

@@ -3,9 +3,10 @@
 use crate::context::Context;
 use crate::data_path::DataPath;
 use crate::mounts;
-use crate::table::{TextTable, printable};
+use crate::table::TextTable;
 use clap::Args;
 use efc_client::master::MasterClient;
+use efc_common::printable::printable;
 use efc_common::units::{show_bytes, show_micros};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::cli::path_of_mount;

@@ -12,6 +12,7 @@ use efc_backend::connect::connect_counted;
 use efc_common::cli::warn;
 use efc_common::error::Context as _;
 use efc_common::source::{SecretRef, SourceSpec, kind_of};
+use efc_common::text_file::{SETTINGS_BYTES_MAX, TextFile};
 use efc_common::units::parse_duration;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control;
@@ -20,7 +21,7 @@ use efc_source::review::doubt_prefix;
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io::{IsTerminal, Read, Write};
+use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -292,19 +293,9 @@ fn from_args(args: CreateArgs) -> Result<Dataset> {
 }
 
 fn from_file(path: &Path) -> Result<Dataset> {
-    let mut text = String::new();
-    if path.as_os_str() == "-" {
-        std::io::stdin().read_to_string(&mut text).map_err(Error::from).context("stdin cannot be read")?;
-    } else {
-        text = fs_err::read_to_string(path)
-            .map_err(Error::from)
-            .context(format!("dataset file {} cannot be read", path.display()))?;
-    }
-    serde_json::from_str(&text).map_err(|e| {
-        let what =
-            format!("{} does not describe a dataset; `efc dataset create --help` shows an example", path.display());
-        Error::new(Kind::Invalid, what).caused_by(e)
-    })
+    let file = TextFile::from_argument(path, SETTINGS_BYTES_MAX)?;
+    let what = "this does not describe a dataset; `efc dataset create --help` shows an example";
+    serde_json::from_str(file.text()?).map_err(|e| file.error_at(e.line(), what).caused_by(e))
 }
 
 impl Dataset {

@@ -18,7 +18,7 @@ use efc_common::source::SourceSpec;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::kernel::KernelFeatures;
-use efc_source::review::{doubt_endpoint, doubt_prefix};
+use efc_source::review::doubt_prefix;
 use futures::StreamExt;
 use serde::Serialize;
 use std::path::Path;
@@ -110,9 +110,6 @@ pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<()> {
         let spec = DataPath::parse(source)?.locate(context, &args.store).await?.into_source();
         let origin = connect_counted(&spec, None).await?;
         report.credentials = origin.signer.as_ref().map(Signer::identity);
-        if let Some(doubt) = doubt_endpoint(&spec) {
-            warn(&doubt);
-        }
         if args.try_writes {
             report.checks = store::examine(&spec).await?;
         } else {

@@ -17,9 +17,9 @@ use efc_catalog::trace::TraceName;
 use efc_catalog::warm::{Loaded, Walk, WarmTarget, part_of, track};
 use efc_client::peers::Replicas;
 use efc_common::cli::warn;
-use efc_common::error::Context as _;
 use efc_common::read_list::{WHOLE, parse_line, pieces};
 use efc_common::task::TaskGroup;
+use efc_common::text_file::TextFile;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::Request;
@@ -374,19 +374,19 @@ fn count_mounted(mountpoint: &Path, paths: &RangesOf<String>, progress: &Progres
     }
 }
 
+/// The limit of a list, which suffices for ten million paths.
+const LIST_BYTES_MAX: u64 = 2 << 30;
+const PATH_BYTES_MAX: usize = 4096;
+
 /// Reads the paths in a `--list-from` file.
 fn read_list(file: &Path) -> Result<RangesOf<OsString>> {
-    let text = if file.as_os_str() == "-" {
-        let mut text = Vec::new();
-        std::io::Read::read_to_end(&mut std::io::stdin(), &mut text).map(|_| text)
-    } else {
-        fs_err::read(file)
-    };
-    let text = text.map_err(Error::from).context(format!("list {} cannot be read", file.display()))?;
-    let lines = text.split(|b| *b == b'\n').map(|l| l.strip_suffix(b"\r").unwrap_or(l));
+    let list = TextFile::from_argument(file, LIST_BYTES_MAX)?;
     let mut paths = RangesOf::new();
-    for (number, line) in (1..).zip(lines).filter(|(_, l)| !l.is_empty() && !l.starts_with(b"#")) {
-        let (path, range) = parse_line(line).context(format!("line {number} of the list {}", file.display()))?;
+    for (number, line) in list.byte_lines() {
+        let (path, range) = parse_line(line).map_err(|e| list.error_at(number, e))?;
+        if path.len() > PATH_BYTES_MAX {
+            return Err(list.error_at(number, "this is too long for a path"));
+        }
         paths.entry(OsStr::from_bytes(path).into()).or_default().push(range);
     }
     Ok(paths)

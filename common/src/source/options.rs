@@ -34,7 +34,7 @@ pub const OPTIONS: &[SourceOption] = &[
     SourceOption {
         name: "path_style",
         kinds: S3_OR_OSS,
-        help: "true: http://host/bucket/key instead of http://bucket.host/key (default true for S3 with endpoint=)",
+        help: "true: http://host/bucket/key instead of http://bucket.host/key (default true for most S3 endpoints)",
     },
     SourceOption {
         name: "payload_hash",

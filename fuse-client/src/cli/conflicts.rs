@@ -3,6 +3,7 @@
 use super::ConflictsArgs;
 use efc_common::Result;
 use efc_common::own_names::original_of_conflict;
+use efc_common::printable::printable;
 use efc_common::units::show_bytes;
 use serde::Serialize;
 use std::ffi::OsStr;
@@ -21,7 +22,7 @@ struct Conflict {
 pub(super) fn conflicts(args: &ConflictsArgs) -> Result<()> {
     let found = find(&args.path)?;
     args.output.print(&serde_json::json!({ "conflicts": found }), |_| {
-        let lines = found.iter().map(|file| format!("{:>10}  {}\n", show_bytes(file.bytes), file.path.escape_debug()));
+        let lines = found.iter().map(|file| format!("{:>10}  {}\n", show_bytes(file.bytes), printable(&file.path)));
         format!("{}{} conflict files", String::from_iter(lines), found.len())
     })
 }

@@ -4,6 +4,7 @@ use super::DirtyArgs;
 use crate::control::{self, DirtyReply, Request};
 use efc_common::Result;
 use efc_common::cli::absolute_path;
+use efc_common::printable::printable;
 use efc_common::units::show_bytes;
 use std::path::PathBuf;
 
@@ -20,7 +21,7 @@ pub fn dirty(args: &DirtyArgs) -> Result<()> {
     args.report.output.print(&serde_json::json!({ "files": files, "lost": lost }), |_| {
         let lines = files.iter().map(|f| {
             let error = f.error.as_ref().map_or(String::new(), |e| format!(": {e}"));
-            format!("{:>10}  {}{error}\n", show_bytes(f.bytes), f.path)
+            printable(&format!("{:>10}  {}{error}", show_bytes(f.bytes), f.path)) + "\n"
         });
         format!("{}{} files have changes that are not uploaded yet", String::from_iter(lines), files.len())
     })

@@ -149,7 +149,7 @@ pub const OPTIONS: &[MountOption] = &[
         "credentials: env (default), dir:/path, files:/id:/secret[:/token], process:/command, role[:NAME], \
          oidc, anonymous",
     ),
-    live("passwd_file", "FILE", "file with KEY_ID:KEY_SECRET[:TOKEN], mode 0600; reread when it changes"),
+    live("passwd_file", "FILE", "lines of [BUCKET:]KEY_ID:KEY_SECRET, mode 0600; reread when it changes"),
     // Makes a read fail where it would bypass the workers.
     o("workers_only", "", ""),
 ];

@@ -5,10 +5,12 @@
 //! and in the order of the clouds' own SDKs.
 
 use super::load::context;
-use crate::object::environment::{FileReader, WithDefaultProfile, aws_profile, variable};
+use crate::object::environment::{FileReader, Overridden, variable};
 use crate::object::list::{Element, each_element};
+use crate::object::profile::{AwsProfile, with_default_profile};
 use crate::object::sign::encode_query;
 use efc_common::source::amazon;
+use efc_common::text_file::TextFile;
 use efc_common::{Error, Kind, Result};
 use futures::FutureExt;
 use reqsign_aliyun_oss as oss;
@@ -22,7 +24,8 @@ const OSS_KEYS_CURE: &str = "set OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET, cr
     or specify where the credentials come from with secret=";
 
 /// A profile that has none of these counts as missing. reqsign does not tell whether it exists.
-const PROFILE_SETTINGS: [&str; 8] = [
+const PROFILE_SETTINGS: [&str; 9] = [
+    "services",
     "aws_access_key_id",
     "role_arn",
     "credential_process",
@@ -32,6 +35,22 @@ const PROFILE_SETTINGS: [&str; 8] = [
     "output",
     "endpoint_url",
 ];
+
+/// The settings that ask for an identity, but give none without others.
+const PARTS_OF_IDENTITIES: [&str; 9] = [
+    "aws_secret_access_key",
+    "aws_session_token",
+    "credential_source",
+    "login_session",
+    "mfa_serial",
+    "source_profile",
+    "sso_account_id",
+    "sso_role_name",
+    "web_identity_token_file",
+];
+const STS_ENDPOINT: &str = "AWS_ENDPOINT_URL_STS";
+/// The files of Alibaba Cloud's other tools, below the home directory.
+const OSS_PROFILES: [&str; 3] = [".oss/credentials", ".alibabacloud/credentials", ".aliyun/config.json"];
 
 /// One of reqsign's providers, whose credentials have the type `C`.
 pub(super) struct Provider<C> {
@@ -74,8 +93,10 @@ pub(super) fn aws_oidc(env: impl Env + Clone) -> Provider<aws::Credential> {
 
 /// Chooses for S3, if the variables hold no keys.
 pub(super) fn for_aws(env: impl Env + Clone) -> Result<Provider<aws::Credential>> {
-    let env = WithDefaultProfile(env);
-    let profile = aws_profile(env.clone())?;
+    let read = AwsProfile::read(env.clone())?;
+    let sts = variable(&env, STS_ENDPOINT).or_else(|| read.endpoint_of("sts"));
+    let env = with_default_profile(Overridden { env, name: STS_ENDPOINT, value: sts });
+    let profile = read.own;
     let has = |key: &str| profile.get(key).is_some();
     let is_set = |name: &str| variable(&env, name).is_some();
     let name = format!("the profile `{}`", profile.name());
@@ -109,6 +130,12 @@ pub(super) fn for_aws(env: impl Env + Clone) -> Result<Provider<aws::Credential>
     if has("credential_process") {
         return Ok(Provider::new(&name, &cure, aws::ProcessCredentialProvider::new(), env));
     }
+    if let Some(setting) = PARTS_OF_IDENTITIES.into_iter().find(|setting| has(setting)) {
+        return Err(Error::new(
+            Kind::Invalid,
+            format!("EFC gets no credentials from `{setting}` in {name}: {AWS_KEYS_CURE}"),
+        ));
+    }
     if is_set("AWS_CONTAINER_CREDENTIALS_FULL_URI") || is_set("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") {
         return Ok(Provider::new("the container's role", &cure, aws::ECSCredentialProvider::new(), env));
     }
@@ -129,7 +156,7 @@ impl AssumeRole {
     fn new(profile: &aws::Profile, role: &str, env: impl Env + Clone) -> Result<AssumeRole> {
         let region = profile.region().unwrap_or("us-east-1");
         let sts = aws::RequestSigner::new("sts", region);
-        let endpoint = variable(&env, "AWS_ENDPOINT_URL_STS").unwrap_or_else(|| amazon::endpoint("sts", region));
+        let endpoint = variable(&env, STS_ENDPOINT).unwrap_or_else(|| amazon::endpoint("sts", region));
         let signer = match profile.get("credential_source").unwrap_or_default() {
             "Ec2InstanceMetadata" => Signer::new(context(env), aws::IMDSv2CredentialProvider::new(), sts),
             "EcsContainer" => Signer::new(context(env), aws::ECSCredentialProvider::new(), sts),
@@ -206,9 +233,9 @@ pub(super) fn oss_oidc(env: impl Env + Clone) -> Provider<oss::Credential> {
 }
 
 /// Chooses for OSS, if neither the variables nor ossutil's file hold keys.
-pub(super) fn for_oss(env: impl Env + Clone) -> Provider<oss::Credential> {
+pub(super) fn for_oss(env: impl Env + Clone) -> Result<Provider<oss::Credential>> {
     if variable(&env, "ALIBABA_CLOUD_OIDC_TOKEN_FILE").is_some() {
-        return oss_oidc(env);
+        return Ok(oss_oidc(env));
     }
     let only_files =
         || oss::DefaultCredentialProvider::builder().no_env().no_oidc().no_credentials_uri().no_ecs_ram_role();
@@ -216,20 +243,28 @@ pub(super) fn for_oss(env: impl Env + Clone) -> Provider<oss::Credential> {
     let offline = Context::new().with_file_read(FileReader).with_env(env.clone());
     let in_files = only_files().no_assume_role().build().provide_credential(&offline).now_or_never();
     if matches!(in_files, Some(Ok(Some(_)))) {
-        return Provider::new("the profile of Alibaba Cloud's tools", OSS_KEYS_CURE, only_files().build(), env);
+        return Ok(Provider::new("the profile of Alibaba Cloud's tools", OSS_KEYS_CURE, only_files().build(), env));
     }
     if variable(&env, "ALIBABA_CLOUD_CREDENTIALS_URI").is_some() {
         let fetch = oss::CredentialsUriCredentialProvider::new();
-        return Provider::new("ALIBABA_CLOUD_CREDENTIALS_URI", OSS_KEYS_CURE, fetch, env);
+        return Ok(Provider::new("ALIBABA_CLOUD_CREDENTIALS_URI", OSS_KEYS_CURE, fetch, env));
     }
-    Provider { cure: OSS_KEYS_CURE.into(), is_last_resort: true, ..oss_role("", env) }
+    let mut profiles = env.home_dir().into_iter().flat_map(|home| OSS_PROFILES.map(|path| home.join(path)));
+    if let Some(path) = profiles.find(|path| path.exists()) {
+        let text = format!(
+            "EFC finds no access key in {}; fix it, or take the machine's role with secret=role",
+            path.display()
+        );
+        return Err(Error::new(Kind::Invalid, text));
+    }
+    Ok(Provider { cure: OSS_KEYS_CURE.into(), is_last_resort: true, ..oss_role("", env) })
 }
 
 /// Returns the provider for Google's workload identity federation, if the environment asks for
 /// that. `object_store` has all other ways to a token of Google's.
 pub(super) fn google_federation(env: impl Env + Clone) -> Option<Provider<reqsign_google::Credential>> {
     let path = variable(&env, "GOOGLE_APPLICATION_CREDENTIALS")?;
-    let file: serde_json::Value = serde_json::from_slice(&fs_err::read(&path).ok()?).ok()?;
+    let file: serde_json::Value = serde_json::from_str(TextFile::if_present(&path).ok()??.text().ok()?).ok()?;
     if file["type"] != "external_account" {
         return None;
     }

@@ -10,17 +10,18 @@
 use super::LoadedKeys;
 use super::choose::{self, Provider};
 use super::token::{BEARER, TokenChain, keys_with};
-use crate::object::environment::FileReader;
+use crate::object::environment::{FileReader, Overridden};
 use crate::outgoing::IdentityClient;
 use bytes::Bytes;
-use efc_common::source::{Secret, SecretRef, SourceKind, StaticKeys};
+use efc_common::passwd::PasswdFile;
+use efc_common::source::{Secret, SecretRef, SourceKind, SourceSpec, StaticKeys};
+use efc_common::text_file::TextFile;
 use efc_common::{Error, Kind, Result, Retry};
 use reqsign_core::time::Timestamp;
 use reqsign_core::{CommandExecute, CommandOutput, Context, Env, HttpSend};
 use reqsign_crypto_rustcrypto::RustCryptoProvider;
 use reqsign_http_send_reqwest::ReqwestHttpSend;
 use serde::Deserialize;
-use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -28,7 +29,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// The maximum number of bytes read from a secret file or a program's output.
+/// The maximum number of bytes read from a program's output.
 const SECRET_BYTES_MAX: u64 = 64 << 10;
 /// The maximum number of stderr characters quoted in an error. Stdout contains the secret and is
 /// never quoted.
@@ -48,7 +49,10 @@ pub(super) enum Loader {
     /// Reads the first set whose id and secret files exist.
     Files(Arc<[FileSet]>),
     /// Reads the file of the option `passwd_file`.
-    Passwd(String),
+    Passwd {
+        path: String,
+        bucket: String,
+    },
     Program(Vec<String>),
     Aws(Provider<reqsign_aws_v4::Credential>),
     Oss(Provider<reqsign_aliyun_oss::Credential>),
@@ -57,13 +61,13 @@ pub(super) enum Loader {
 }
 
 impl Loader {
-    pub(super) fn new(secret: &SecretRef, kind: SourceKind, env: impl Env + Clone) -> Result<Loader> {
-        Ok(match (secret, kind) {
+    pub(super) fn new(spec: &SourceSpec, env: impl Env + Clone) -> Result<Loader> {
+        Ok(match (&spec.secret, spec.kind) {
             (SecretRef::Dir(dir), _) => {
                 Loader::Files(FILE_SETS.map(|set| set.map(|name| Path::new(dir).join(name))).into())
             }
             (SecretRef::Files(files), _) => Loader::Files([files.each_ref().map(PathBuf::from)].into()),
-            (SecretRef::Passwd(path), _) => Loader::Passwd(path.clone()),
+            (SecretRef::Passwd(path), _) => Loader::Passwd { path: path.clone(), bucket: spec.bucket.clone() },
             (SecretRef::Process(command), _) => {
                 Loader::Program(command.split_whitespace().map(str::to_string).collect())
             }
@@ -75,7 +79,7 @@ impl Loader {
             (SecretRef::Role(_), _) => Loader::Aws(choose::aws_role(env)),
             (SecretRef::Oidc, SourceKind::Oss) => Loader::Oss(choose::oss_oidc(env)),
             (SecretRef::Oidc, _) => Loader::Aws(choose::aws_oidc(env)),
-            (SecretRef::Env, SourceKind::Oss) => Loader::Oss(choose::for_oss(env)),
+            (SecretRef::Env, SourceKind::Oss) => Loader::Oss(choose::for_oss(env)?),
             (SecretRef::Env, _) => Loader::Aws(choose::for_aws(env)?),
             (other, _) => return Err(Error::new(Kind::Invalid, format!("credentials `{other}` cannot be fetched"))),
         })
@@ -89,14 +93,14 @@ impl Loader {
             Loader::GoogleFederation(provider) => Some(&provider.name),
             Loader::Token(TokenChain::Google(_)) => Some("Google's application default credentials"),
             Loader::Token(TokenChain::Azure(_)) => Some("the identity that Azure's variables or its machine give"),
-            Loader::Files(_) | Loader::Passwd(_) | Loader::Program(_) => None,
+            Loader::Files(_) | Loader::Passwd { .. } | Loader::Program(_) => None,
         }
     }
 
     /// Returns whether the keys come from files. Files are polled for changes, while other keys are
     /// refreshed when they near expiry.
     pub(super) fn is_files(&self) -> bool {
-        matches!(self, Loader::Files(_) | Loader::Passwd(_))
+        matches!(self, Loader::Files(_) | Loader::Passwd { .. })
     }
 
     /// Fetches keys. Returns `previous` if the secret files have not changed.
@@ -106,9 +110,9 @@ impl Loader {
                 let sets = sets.clone();
                 return blocking(move || read_files(&sets, previous.as_ref())).await;
             }
-            Loader::Passwd(path) => {
+            Loader::Passwd { path, bucket } => {
                 let path = path.clone();
-                LoadedKeys::new(blocking(move || StaticKeys::read(&path)).await?, None)
+                LoadedKeys::new(blocking(move || PasswdFile::open(&path)).await?.key_for(bucket)?, None)
             }
             Loader::Token(chain) => chain.load().await?,
             Loader::Program(command) => run_program(command).await?,
@@ -138,40 +142,17 @@ async fn blocking<T: Send + 'static>(read: impl FnOnce() -> Result<T> + Send + '
 
 /// Builds the context through which reqsign accesses files, commands, the environment, HTTP and
 /// cryptography.
+///
+/// It ignores `AWS_ENDPOINT_URL` and a profile's `endpoint_url`, which name the store. reqsign would
+/// take them for the token service too, and so hand the store a token that opens a role on AWS.
 pub(super) fn context(env: impl Env + Clone) -> Context {
     let aws_sts = env.var("AWS_ENDPOINT_URL_STS").filter(|u| !u.is_empty());
     Context::new()
         .with_file_read(FileReader)
         .with_command_execute(Commands)
-        .with_env(WithoutEndpoints(env))
+        .with_env(Overridden { env, name: IGNORE_ENDPOINTS, value: Some("true".into()) })
         .with_http_send(Sender { client: IdentityClient::default(), aws_sts })
         .with_crypto(RustCryptoProvider)
-}
-
-/// An environment that tells reqsign to ignore all configured endpoints.
-///
-/// `AWS_ENDPOINT_URL` and a profile's `endpoint_url` name the store. reqsign would take them for
-/// the token service too, and so hand the store a token that opens a role on AWS.
-#[derive(Debug)]
-struct WithoutEndpoints<E>(E);
-
-impl<E: Env> Env for WithoutEndpoints<E> {
-    fn var(&self, name: &str) -> Option<String> {
-        if name == IGNORE_ENDPOINTS {
-            return Some("true".into());
-        }
-        self.0.var(name)
-    }
-
-    fn vars(&self) -> HashMap<String, String> {
-        let mut all = self.0.vars();
-        all.insert(IGNORE_ENDPOINTS.into(), "true".into());
-        all
-    }
-
-    fn home_dir(&self) -> Option<PathBuf> {
-        self.0.home_dir()
-    }
 }
 
 /// The HTTP client for reqsign. It applies `AWS_ENDPOINT_URL_STS` to all requests for Amazon's STS.
@@ -316,15 +297,7 @@ fn stamp(set: &FileSet) -> Option<Vec<u8>> {
 
 /// Returns a file's trimmed text, or `None` if the file does not exist.
 fn read_file(path: &Path) -> Result<Option<String>> {
-    use std::io::Read;
-    let open = match fs_err::File::open(path) {
-        Ok(f) => f,
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(e.into()),
-    };
-    let mut text = String::new();
-    open.take(SECRET_BYTES_MAX).read_to_string(&mut text)?;
-    Ok(Some(text.trim().to_string()))
+    TextFile::if_present(path)?.map(|file| Ok(file.text()?.trim().to_string())).transpose()
 }
 
 /// The JSON output of a credential program, in the AWS `credential_process`, OSS STS or Alibaba
