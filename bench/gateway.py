@@ -38,7 +38,7 @@ def main():
     start_servers(0)
     shell(f"head -c 1G /dev/urandom >{WORK}/file")
     sources = [f"directory=file://{WORK}/nas", "bucket=s3://bench/behind"]
-    subprocess.Popen(["efc", "gateway", *sources, "--log-level", "warn", "-o", f"rw,data_dir={WORK}/state"], env=os.environ | {"AWS_ENDPOINT_URL": STORE}, stdout=subprocess.DEVNULL)
+    subprocess.Popen(["efc", "gateway", "--anonymous", *sources, "--log-level", "warn", "-o", f"rw,data_dir={WORK}/state"], env=os.environ | {"AWS_ENDPOINT_URL": STORE}, stdout=subprocess.DEVNULL)
     shell(f"curl -sf --retry 60 --retry-delay 1 --retry-all-errors {GATEWAY}/_ready")
     servers = [("MinIO", STORE, "bench", "minio"), ("gateway on a directory", GATEWAY, "directory", "efc"), ("gateway on MinIO", GATEWAY, "bucket", "efc")]
     results = []

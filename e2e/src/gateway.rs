@@ -18,7 +18,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Starts a gateway with further arguments and variables.
+    /// Starts a gateway with further arguments and variables. Without `--keys`, it is anonymous.
     ///
     /// # Errors
     /// Fails with its log if it does not become ready.
@@ -38,6 +38,9 @@ impl Gateway {
         command.args([&format!("--reuid={id}"), &format!("--regid={id}"), "--clear-groups", "--pdeathsig=keep"]);
         command.arg(program("efc")?);
         command.args(["gateway", "--listen=127.0.0.1:0", "-o", &format!("staging={home}/staging")]).args(args);
+        if !args.contains(&"--keys") {
+            command.arg("--anonymous");
+        }
         command.envs([crate::NO_HEDGES]).envs(env.iter().copied());
         let mut child = Guarded::spawn("gateway", command, dir.path())?;
         let log = child.log_path().to_path_buf();

@@ -1,8 +1,10 @@
 //! The access keys of a gateway's clients, and the datasets that each may use.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
-use efc_common::source::StaticKeys;
-use efc_common::{Error, Kind, Result};
+use efc_common::Result;
+use efc_common::id::hex;
+use efc_common::source::{Secret, StaticKeys};
+use efc_common::text_file::{SETTINGS_BYTES_MAX, TextFile};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt;
@@ -10,12 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// S3 clients always sign. Where there are no keys, any key id is valid with this secret.
+/// S3 clients always sign. With `--anonymous`, any key id is valid with this secret.
 pub(crate) const PUBLIC_SECRET: &str = "efc";
+const MADE_ID: &str = "efc";
 const RELOAD_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-struct KeyRights {
+pub(crate) struct KeyRights {
     keys: StaticKeys,
     read: Vec<String>,
     write: Vec<String>,
@@ -23,54 +26,75 @@ struct KeyRights {
 
 type KeyTable = Arc<HashMap<String, KeyRights>>;
 
-/// The keys in a file, which may change at any time. Without a file, everybody may do everything.
-pub(crate) struct Keys(Option<(PathBuf, Mutex<(Instant, KeyTable)>)>);
+/// Says who may use a gateway.
+pub(crate) enum Keys {
+    /// Everybody may do everything.
+    Anonymous,
+    /// The holder of one key, which the gateway has made, may do everything.
+    Made(KeyTable),
+    /// The keys are in a file, which may change at any time.
+    File(PathBuf, Mutex<(Instant, KeyTable)>),
+}
 
-fn parse(text: &str) -> std::result::Result<KeyTable, usize> {
+fn parse(file: &TextFile) -> Result<KeyTable> {
     let mut all = HashMap::new();
-    for (number, line) in
-        (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
-    {
+    for (number, line) in file.lines()? {
+        let malformed =
+            || file.error_at(number, "write KEY_ID:SECRET read=DATASET,... write=DATASET,... with a new id");
         let mut words = line.split_whitespace();
-        let keys =
-            words.next().and_then(StaticKeys::parse).filter(|keys| keys.token.expose().is_empty()).ok_or(number)?;
-        let mut rights = KeyRights { keys, read: Vec::new(), write: Vec::new() };
+        let keys = words.next().and_then(StaticKeys::parse).filter(|keys| keys.token.expose().is_empty());
+        let mut rights = KeyRights { keys: keys.ok_or_else(malformed)?, read: Vec::new(), write: Vec::new() };
         for word in words {
             match word.split_once('=') {
                 Some(("read", names)) => rights.read.extend(names.split(',').map(Into::into)),
                 Some(("write", names)) => rights.write.extend(names.split(',').map(Into::into)),
-                _ => return Err(number),
+                _ => return Err(malformed()),
             }
         }
         if rights.read.is_empty() && rights.write.is_empty() || all.insert(rights.keys.id.clone(), rights).is_some() {
-            return Err(number);
+            return Err(malformed());
         }
     }
     Ok(Arc::new(all))
 }
 
 fn load(path: &Path) -> Result<KeyTable> {
-    let invalid = |what: String| Error::new(Kind::Invalid, format!("--keys {}: {what}", path.display()));
+    let file = TextFile::open(path, SETTINGS_BYTES_MAX)?;
     if fs_err::metadata(path)?.permissions().mode() & 0o007 != 0 {
-        return Err(invalid("others may read it; run chmod 600 on it".into()));
+        return Err(file.error("others may read it; run chmod 600 on it"));
     }
-    let malformed =
-        |line| invalid(format!("line {line} must be KEY_ID:SECRET read=DATASET,... write=DATASET,... with a new id"));
-    parse(&fs_err::read_to_string(path)?).map_err(malformed)
+    parse(&file)
 }
 
 impl Keys {
-    pub(crate) fn new(file: Option<&Path>) -> Result<Keys> {
-        Ok(Keys(file.map(|file| load(file).map(|all| (file.into(), Mutex::new((Instant::now(), all))))).transpose()?))
+    pub(crate) fn from_file(path: &Path) -> Result<Keys> {
+        Ok(Keys::File(path.into(), Mutex::new((Instant::now(), load(path)?))))
+    }
+
+    pub(crate) fn make() -> Keys {
+        let secret = Secret::new(hex(&rand::random::<[u8; 20]>()));
+        let keys = StaticKeys { id: MADE_ID.into(), secret, token: Secret::default() };
+        let rights = KeyRights { keys, read: Vec::new(), write: vec!["*".into()] };
+        Keys::Made(Arc::new(HashMap::from([(MADE_ID.into(), rights)])))
+    }
+
+    /// Returns the id and the secret of the key that the gateway has made.
+    pub(crate) fn made(&self) -> Option<(&'static str, String)> {
+        let Keys::Made(_) = self else { return None };
+        Some((MADE_ID, self.secret_of(MADE_ID)?))
     }
 
     pub(crate) fn are_required(&self) -> bool {
-        self.0.is_some()
+        !matches!(self, Keys::Anonymous)
     }
 
     /// A file that has become unusable admits nobody, because its author may have revoked a key.
     fn current(&self) -> Option<KeyTable> {
-        let (file, loaded) = self.0.as_ref()?;
+        let (file, loaded) = match self {
+            Keys::Anonymous => return None,
+            Keys::Made(only) => return Some(only.clone()),
+            Keys::File(file, loaded) => (file, loaded),
+        };
         let mut loaded = loaded.lock();
         if loaded.0.elapsed() >= RELOAD_AFTER {
             let all = load(file).inspect_err(|e| tracing::error!(error = %e, "refusing all keys"));
@@ -99,12 +123,18 @@ impl Keys {
 mod tests {
     use super::*;
 
+    fn parse(text: &str) -> Result<KeyTable> {
+        super::parse(&TextFile::read("keys", text.as_bytes(), SETTINGS_BYTES_MAX)?)
+    }
+
     #[test]
     fn a_malformed_line_is_named() {
         let good = "# spark\n\nk1:s/+1 read=a,b write=c\nk2:s2 write=*\n";
         assert_eq!(parse(good).expect("keys")["k1"].read, ["a", "b"]);
+        let edited = format!("\u{feff}{}", good.replace('\n', " \r\n"));
+        assert_eq!(parse(edited.trim_end()).expect("keys")["k2"].write, ["*"]);
         for bad in ["k3:s3", "k3 read=a", "k3:s3 admin=a", "k1:other read=a", "k3:s:3 read=a"] {
-            assert_eq!(parse(&format!("{good}{bad}")).err(), Some(5), "{bad}");
+            assert!(parse(&format!("{good}{bad}")).is_err_and(|e| e.message().starts_with("keys, line 5")), "{bad}");
         }
     }
 

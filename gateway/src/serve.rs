@@ -35,13 +35,13 @@ use tokio::time::{sleep, timeout};
 const HELP: &str = "\
 Examples:
   efc gateway --master m1:7480 -o rw
-  AWS_ACCESS_KEY_ID=efc AWS_SECRET_ACCESS_KEY=efc aws s3 ls --endpoint-url http://localhost:7490 s3://images/
-
   efc gateway home=nfs://nas/export/home
   efc gateway --master m1:7480 --pki /etc/efc/pki --listen 0.0.0.0:7490 --tls /etc/efc/tls --keys /etc/efc/keys
 
 Each dataset is a bucket, and so is each snapshot, as DATASET.SNAPSHOT. WebHDFS has the same port, and finds a
 dataset at webhdfs://HOST:PORT/DATASET.
+
+Without --keys, the gateway makes one key for everything, and prints it once.
 
 The keys file has a line for each client, and may change at any time. `*` stands for all datasets:
   KEY_ID:SECRET read=images,text write=results";
@@ -76,7 +76,7 @@ pub struct GatewayArgs {
     /// A file with the clients' access keys and their datasets
     #[arg(long, value_name = "FILE")]
     keys: Option<PathBuf>,
-    /// Let everybody on the network use all datasets
+    /// Let everybody who reaches the address use all datasets
     #[arg(long, conflicts_with = "keys")]
     anonymous: bool,
     /// Mount options for each dataset, such as rw, memory=SIZE or staging=DIR (see `efc mount
@@ -191,7 +191,11 @@ impl GatewayArgs {
         }
         efc_source::review::check_sizes(options)?;
         efc_common::alloc::tune_for(options.memory_bytes);
-        let keys = Keys::new(self.keys.as_deref())?;
+        let keys = match &self.keys {
+            Some(file) => Keys::from_file(file)?,
+            None if self.anonymous => Keys::Anonymous,
+            None => Keys::make(),
+        };
         let cluster =
             MountCluster::start(options, Path::new(&settings.label), &self.log.log_level, None, None, Arc::default())
                 .await?;
@@ -217,7 +221,8 @@ impl GatewayArgs {
         let gateway = gateway.clone();
         let s3 = s3::service(gateway.clone(), &self.domain);
         let is_tls = self.tls.is_some();
-        let is_private = self.keys.is_none() && !self.anonymous;
+        // A web page could otherwise make a browser on this host use a gateway that needs no key.
+        let is_private = self.anonymous && self.listen.ip().is_loopback();
         let answer = move |request: Request| async move {
             let is_hdfs = request.uri().path().starts_with(webhdfs::PREFIX);
             // A change must not stop halfway because its client has gone.
@@ -262,6 +267,10 @@ impl GatewayArgs {
         let address = listener.local_addr()?;
         let gateway = self.start(address, orchestrator).await?;
         let mut addresses = serde_json::json!({ "listen": address });
+        if let Some((id, secret)) = gateway.keys.made() {
+            addresses["key_id"] = id.into();
+            addresses["secret"] = secret.into();
+        }
         if let Some(http) = self.http {
             let trust = self.trust.load()?;
             let group = tasks.clone();

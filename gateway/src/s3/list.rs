@@ -195,6 +195,11 @@ impl KeyQuery {
             None => vec![OpenDirectory::list(bucket, top, self.walks() && top == self.prefix).await?],
         };
         let found = self.advance(bucket, &mut levels).await?;
+        let is_beyond_xml = |c: char| c < ' ' && !"\t\n\r".contains(c) || matches!(c, '\u{fffe}' | '\u{ffff}');
+        if let Some((key, _)) = found.iter().find(|(key, _)| !self.encodes && key.contains(is_beyond_xml)) {
+            let text = format!("XML cannot hold the key `{}`; list with encoding-type=url", key.escape_default());
+            return Err(efc_common::Error::new(Kind::Invalid, text));
+        }
         let next = if levels.is_empty() { None } else { found.last().map(|(last, _)| token_of(last.clone())) };
         if let Some(token) = &next {
             cursors.insert(cursor(token), levels.clone());

@@ -83,7 +83,7 @@ fn no_path_leaves_its_dataset() -> Result<()> {
 }
 
 #[test]
-fn a_gateway_without_keys_serves_only_its_own_host() -> Result<()> {
+fn an_anonymous_gateway_on_the_loopback_serves_no_web_page() -> Result<()> {
     for (args, cure) in [(&[][..], "--tls"), (&["--no-tls"], "--keys")] {
         let out =
             Command::new(program("efc")?).args(["gateway", "--listen=0.0.0.0:0", "a=file:///"]).args(args).output()?;
@@ -101,6 +101,35 @@ fn a_gateway_without_keys_serves_only_its_own_host() -> Result<()> {
         status(&[local, framed])?,
     ];
     assert_eq!((refused, status(&[local])?), ([403; 3], 200));
+    Ok(())
+}
+
+#[test]
+fn a_gateway_without_keys_makes_one() -> Result<()> {
+    let dir = efc_testkit::scratch("made")?;
+    fs::create_dir(dir.path().join("home"))?;
+    fs::write(dir.path().join("home/private"), "hush")?;
+    fs::write(dir.path().join("home/a\x1b"), "")?;
+    let mut command = Command::new(program("efc")?);
+    command.args(["gateway", "--listen=127.0.0.1:0", &format!("home=file://{}/home", dir.path().display())]);
+    let mut gateway = efc_testkit::Guarded::spawn("gateway", command, dir.path())?;
+    let log = gateway.log_path().to_path_buf();
+    let ready = || fs::read_to_string(&log).ok()?.lines().find_map(|line| serde_json::from_str(line).ok());
+    gateway.wait_until("ready", std::time::Duration::from_secs(60), || ready().is_some())?;
+    let ready: serde_json::Value = ready().context("a line")?;
+    let [address, secret] = ["listen", "secret"].map(|field| ready[field].as_str().unwrap_or_default());
+    let get = |target: &str, how: &[&str], secret: &str| {
+        let mut curl = Command::new("curl");
+        curl.args(["-sL", "--noproxy", "*", "-u", &format!("efc:{secret}")]).args(how);
+        String::from_utf8_lossy(&run(curl.arg(format!("http://{address}{target}"))).stdout).into_owned()
+    };
+    let s3 = ["--aws-sigv4", "aws:amz:us-east-1:s3", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"];
+    for (target, how) in [("/home/private", &s3[..]), ("/webhdfs/v1/home/private?op=OPEN", &[])] {
+        assert_eq!(get(target, how, secret), "hush", "{target}");
+        assert_ne!(get(target, how, "efc"), "hush", "{target}");
+    }
+    assert!(get("/home", &s3, secret).contains("list with encoding-type=url"));
+    assert_eq!(fs::read_to_string(&log)?.matches(secret).count(), 1);
     Ok(())
 }
 
