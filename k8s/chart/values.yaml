@@ -178,6 +178,10 @@ claims:
   # What to do with the directory of a deleted claim: delete, keep or archive (NAS only).
   onDelete: delete
 
+# The sources that any pod may mount as an inline volume without a key, with all that is below them.
+# For example: ["nfs://nas/export/public", "s3://public endpoint=http://minio:9000"]
+inlineSources: []
+
 # A volume with the attribute `roleArn` needs no Secret. The driver exchanges the token of the pod's
 # service account for the role's keys.
 workloadIdentity:

@@ -1,4 +1,5 @@
-# Mounts a NAS directory in a single pod, without a PersistentVolume.
+# Mounts a NAS directory in a single pod, without a PersistentVolume. The chart's
+# `inlineSources` must list the directory.
 apiVersion: v1
 kind: Pod
 metadata: {name: inline, namespace: default}

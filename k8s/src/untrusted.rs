@@ -6,7 +6,10 @@
 //! only within its namespace.
 
 use efc_backend::object::signing_keys_from_env;
-use efc_common::source::{CACHE_SCOPE, SecretRef, SourceKind, StaticKeys, dataset_of, kind_of};
+use efc_common::Result;
+use efc_common::source::{CACHE_SCOPE, SecretRef, SourceKind, SourceSpec, StaticKeys, dataset_of, kind_of};
+use std::collections::BTreeMap;
+use std::path::{Component, Path};
 
 /// The options that name files on the node, or the masters, which decide what the node mounts.
 /// Others let the kernel parse what the author has chosen, or open another team's cache.
@@ -47,6 +50,38 @@ pub(crate) fn forbidden_part<'a>(
     None
 }
 
+/// A source that every pod may mount without a key, with all that is below it. Such a store knows
+/// only the node's address, and so cannot tell one team from another.
+#[derive(Debug, Clone)]
+pub(crate) struct OpenSource(SourceSpec);
+
+impl OpenSource {
+    /// Parses `URL`, or `URL endpoint=URL`.
+    pub(crate) fn parse(text: &str) -> Result<OpenSource> {
+        let (url, endpoint) = text.trim().split_once(" endpoint=").map_or((text.trim(), None), |(a, b)| (a, Some(b)));
+        place(url, endpoint.map(|endpoint| ("endpoint", endpoint))).map(OpenSource)
+    }
+
+    pub(crate) fn admits<'a>(&self, source: &str, options: impl IntoIterator<Item = (&'a str, &'a str)>) -> bool {
+        let Ok(wanted) = place(source, options) else { return false };
+        let OpenSource(open) = self;
+        let below = Path::new(&wanted.path).strip_prefix(&open.path);
+        (wanted.kind, &wanted.endpoint, &wanted.bucket) == (open.kind, &open.endpoint, &open.bucket)
+            && below.is_ok_and(|below| below.components().all(|name| matches!(name, Component::Normal(_))))
+    }
+}
+
+/// Returns where a source is, by its URL and the options that choose its server.
+fn place<'a>(url: &str, options: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<SourceSpec> {
+    let chosen = options.into_iter().filter(|(name, _)| ["endpoint", "account", "nfs_port"].contains(name));
+    let mut options = BTreeMap::from_iter(chosen.map(|(name, value)| (name.to_string(), value.to_string())));
+    // A bucket's name is the same in all regions.
+    if kind_of(url).is_some_and(SourceKind::is_like_s3) {
+        options.insert("region".into(), "us-east-1".into());
+    }
+    SourceSpec::parse(url, options, SecretRef::Anonymous)
+}
+
 /// Returns the keys for a volume that brings none. Its author chooses the server, so these are only
 /// keys that an administrator has put into this process's environment, and that no server learns.
 pub(crate) fn lent_keys(kind: SourceKind) -> Option<StaticKeys> {
@@ -57,4 +92,25 @@ pub(crate) fn lent_keys(kind: SourceKind) -> Option<StaticKeys> {
 /// read all its Secrets anyway.
 pub(crate) fn cache_scope(namespace: &str) -> String {
     format!("namespace/{namespace}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::OpenSource;
+
+    #[test]
+    fn a_listed_source_opens_only_what_is_below_it() {
+        let admits = |open: &str, source, options: &[(&str, &str)]| {
+            OpenSource::parse(open).unwrap().admits(source, options.iter().copied())
+        };
+        for source in ["nfs://nas/public", "nfs://nas:2049/public/a/", "nfs://nas:/public/a"] {
+            assert!(admits("nfs://nas/public/", source, &[("ro", "")]), "{source}");
+        }
+        for source in ["nfs://nas/", "nfs://nas/public-not", "nfs://nas/public/../team", "nfs://other/public"] {
+            assert!(!admits("nfs://nas/public", source, &[]), "{source}");
+        }
+        let elsewhere = [("endpoint", "http://127.0.0.1:9000")];
+        assert!(admits("s3://b", "s3://b/x", &[("region", "eu-west-1")]) && !admits("s3://b", "s3://b", &elsewhere));
+        assert!(admits("s3://b endpoint=http://127.0.0.1:9000", "s3://b/x", &elsewhere));
+    }
 }

@@ -3,10 +3,10 @@
 use crate::alibaba::{Translated, translated};
 use crate::attributes::{ATTRIBUTES, flag, mount_options_in};
 use crate::identity::CloudRole;
-use crate::untrusted;
+use crate::untrusted::{self, OpenSource};
 use efc_common::snapshot::AUTO;
 use efc_common::source::{CACHE_SCOPE, SecretRef, SourceSpec, StaticKeys, dataset_of, kind_of, snapshot_of};
-use efc_common::{Error, Kind, Result};
+use efc_common::{Error, Kind, Result, passwd};
 use efc_proto::csi::VolumeCapability;
 use efc_proto::csi::volume_capability::access_mode::Mode;
 use efc_proto::csi::volume_capability::{AccessType, MountVolume};
@@ -118,6 +118,22 @@ impl VolumeSpec {
         Err(Error::new(Kind::PermissionDenied, text))
     }
 
+    /// Checks an inline volume that has no key of any kind against the sources that are `open`.
+    ///
+    /// # Errors
+    /// Returns [`Kind::PermissionDenied`] if it would reach its store only as the node.
+    pub(crate) fn check_keyless(&self, open: &[OpenSource]) -> Result<()> {
+        let options = options::split(&self.options);
+        let options = || options.iter().map(|(name, value)| (name.as_str(), value.as_deref().unwrap_or_default()));
+        if self.dataset().is_some() || self.by_sidecar || open.iter().any(|open| open.admits(&self.source, options())) {
+            return Ok(());
+        }
+        let with_key = if self.takes_key() { "name a Secret with a key in its nodePublishSecretRef, " } else { "" };
+        let cure = "use a PersistentVolume, or have an administrator add it to the chart's `inlineSources`";
+        let text = format!("an inline volume may not mount {} without a key; {with_key}{cure}", self.source);
+        Err(Error::new(Kind::PermissionDenied, text))
+    }
+
     /// Keeps the cached data of an inline volume to its `namespace`. A dataset needs no scope,
     /// because RBAC grants it.
     pub(crate) fn confine_cache(&mut self, namespace: &str) {
@@ -133,7 +149,7 @@ impl VolumeSpec {
     pub(crate) fn withhold_node_identity(&mut self) {
         let Some(kind) = kind_of(&self.source).filter(|kind| kind.takes_keys() && !self.by_sidecar) else { return };
         if !options::split(&self.options).contains(&("secret".into(), Some(SecretRef::Anonymous.to_string()))) {
-            let lent = || untrusted::lent_keys(kind).map(|keys| format!("{}:{}\n", keys.id, keys.secret.expose()));
+            let lent = || untrusted::lent_keys(kind).map(|keys| passwd::line_for(&keys.id, keys.secret.expose(), ""));
             self.key = self.key.take().or_else(lent);
         }
         self.options.push(format!("secret={}", SecretRef::Anonymous));
@@ -178,8 +194,7 @@ pub(crate) fn key_in(secrets: &HashMap<String, String>) -> Result<Option<String>
     }
     let value = |name: &str| secrets.get(name).map(|v| v.trim()).filter(|v| !v.is_empty());
     let key = KEY_NAMES.iter().find_map(|[id, secret, token]| {
-        let token = value(token).map(|t| format!(":{t}")).unwrap_or_default();
-        Some(format!("{}:{}{token}\n", value(id)?, value(secret)?))
+        Some(passwd::line_for(value(id)?, value(secret)?, value(token).unwrap_or_default()))
     });
     key.map(Some).ok_or_else(|| {
         let names = KEY_NAMES.map(|[id, secret, _]| format!("{id} and {secret}")).join(", or ");

@@ -59,6 +59,9 @@ spec:
             - --master={{ include "efc.masters" $root }}
             - --pki=/etc/efc/pki
             - --memory-limit={{ $root.Values.mounts.memoryLimit }}
+            {{- range $root.Values.inlineSources }}
+            - {{ print "--inline-source=" . | quote }}
+            {{- end }}
             {{- end }}
             - --log-level={{ $root.Values.logLevel }}
           env:

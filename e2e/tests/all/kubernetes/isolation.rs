@@ -41,6 +41,9 @@ async fn an_inline_volume_never_sends_a_token_of_its_node() {
     let keys = "AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN OSS_ACCESS_KEY_ID OSS_ACCESS_KEY_SECRET \
         OSS_SESSION_TOKEN HF_TOKEN";
     kubelet.driver_env = Vec::from_iter(keys.split_whitespace().map(|name| (name, TOKEN.into())));
+    let open =
+        ["gs://b", "az://b", "hf://a/b", "s3://b", "oss://b"].map(|url| format!("{url} endpoint=http://{address}"));
+    kubelet.driver_env.push(("EFC_INLINE_SOURCES", open.join(",")));
     kubelet.driver_env.push(("GCE_METADATA_HOST", address.clone()));
     kubelet.driver_env.push(("IDENTITY_ENDPOINT", format!("http://{address}/msi")));
     kubelet.replace_driver().expect("driver");
@@ -65,6 +68,16 @@ async fn an_inline_volume_never_sends_a_token_of_its_node() {
         }
     }
     assert!(leaks.is_empty(), "{leaks:#?}");
+
+    for (source, options) in [("s3://other", format!("endpoint=http://{address}")), ("nfs://127.0.0.1/x", "ro".into())]
+    {
+        let mut volume = PersistentVolume::new("unlisted", source);
+        volume.attributes.insert("options".into(), options);
+        volume.attributes.insert("csi.storage.k8s.io/ephemeral".into(), "true".into());
+        let refusal = kubelet.publish(&volume, "p", true).await.expect_err("a refusal");
+        assert!(refusal.code() == Code::PermissionDenied && refusal.message().contains("inlineSources"), "{refusal}");
+        assert_eq!(*seen.lock().expect("lock"), "");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
