@@ -108,6 +108,9 @@ impl RaftNode {
         if self.read(|s| s.cluster().is_empty()) {
             return Err(Error::new(Kind::Invalid, "this master has no data to rebuild the group from"));
         }
+        // Raft reports no members for a moment after its start, which would pass for a majority.
+        let loaded = timeout(ELECTION_TIMEOUT, self.wait(|view| !view.masters.is_empty())).await;
+        loaded.map_err(|_| Error::new(Kind::Timeout, "this master has not loaded its group"))??;
         self.census().await.allow_rebuild(assume_lost)?;
         // The old leader may have granted leases to sessions that this node has never heard of.
         tokio::time::sleep(lease).await;
