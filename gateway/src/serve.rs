@@ -23,9 +23,9 @@ use efc_trust::{TrustArgs, https};
 use futures::StreamExt;
 use futures::stream::{self, Fuse};
 use http::StatusCode;
-use http::header::{CONNECTION, EXPECT, HOST, HeaderValue, ORIGIN};
+use http::header::{CONNECTION, EXPECT, HeaderValue};
 use parking_lot::Mutex;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,13 +133,6 @@ async fn with_drained_body<F: Future<Output = Response>>(
     response
 }
 
-/// Returns whether a web page may have made a browser send `request` to this host.
-fn is_from_web(request: &Request) -> bool {
-    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()?.parse::<http::uri::Authority>().ok());
-    let is_local = |host: &str| host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    request.headers().contains_key(ORIGIN) || !host.is_some_and(|host| is_local(host.host()))
-}
-
 impl GatewayArgs {
     /// Serves until SIGTERM or SIGINT.
     ///
@@ -221,17 +214,11 @@ impl GatewayArgs {
         let gateway = gateway.clone();
         let s3 = s3::service(gateway.clone(), &self.domain);
         let is_tls = self.tls.is_some();
-        // A web page could otherwise make a browser on this host use a gateway that needs no key.
-        let is_private = self.anonymous && self.listen.ip().is_loopback();
         let answer = move |request: Request| async move {
             let is_hdfs = request.uri().path().starts_with(webhdfs::PREFIX);
             // A change must not stop halfway because its client has gone.
             let work = tokio::spawn(with_drained_body(request, move |request| async move {
                 match is_hdfs {
-                    _ if is_private && is_from_web(&request) => {
-                        (StatusCode::FORBIDDEN, "use the host name localhost, or give the gateway --keys\n")
-                            .into_response()
-                    }
                     true => webhdfs::answer(&gateway, request, is_tls).await,
                     false => s3::answer(&s3, request).await.map(Body::new),
                 }

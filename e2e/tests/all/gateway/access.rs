@@ -83,7 +83,7 @@ fn no_path_leaves_its_dataset() -> Result<()> {
 }
 
 #[test]
-fn an_anonymous_gateway_on_the_loopback_serves_no_web_page() -> Result<()> {
+fn a_gateway_refuses_an_open_address_and_an_unsigned_framed_body() -> Result<()> {
     for (args, cure) in [(&[][..], "--tls"), (&["--no-tls"], "--keys")] {
         let out =
             Command::new(program("efc")?).args(["gateway", "--listen=0.0.0.0:0", "a=file:///"]).args(args).output()?;
@@ -95,12 +95,7 @@ fn an_anonymous_gateway_on_the_loopback_serves_no_web_page() -> Result<()> {
         Connection::open(&gateway.addr)?.send("PUT", "/data/a", &headers, b"").map(|answer| answer.status)
     };
     let (local, framed) = (("host", "localhost:1"), ("x-amz-content-sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER"));
-    let refused = [
-        status(&[("host", "rebound.example")])?,
-        status(&[local, ("origin", "http://a.example")])?,
-        status(&[local, framed])?,
-    ];
-    assert_eq!((refused, status(&[local])?), ([403; 3], 200));
+    assert_eq!([status(&[local, framed])?, status(&[local])?], [403, 200]);
     Ok(())
 }
 
@@ -330,7 +325,7 @@ fn a_bucket_in_the_host_name_is_served_or_refused() -> Result<()> {
     let (source, local) = (Source::new("file"), efc_testkit::scratch("curl")?);
     shell(source.dir.path(), "mkdir data logs; touch data/empty");
     let [data, logs] = ["data", "logs"].map(|name| format!("{name}=file://{}/{name}", source.dir.path().display()));
-    let gateway = source.gateway(&["-o", "rw", "--anonymous", "--domain", "known.test", &data, &logs])?;
+    let gateway = source.gateway(&["-o", "rw", "--domain", "known.test", &data, &logs])?;
     let ask = |host: &str, path: &str, more: &str| {
         shell(
             local.path(),
