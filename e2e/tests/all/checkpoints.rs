@@ -279,15 +279,19 @@ fn an_unfinished_file_stays_unpublished_in_a_crowded_folder_and_when_it_is_rewri
     let [here, there] = [&saver, &other].map(|mount| mount.path.join("run"));
     hold(&source, "put", "run/first");
     let dir = here.clone();
-    let latest = within(TIMEOUT, move || {
-        ["first", "latest"].iter().try_for_each(|name| fs::write(dir.join(name), content(2)))?;
-        File::create(dir.join("latest")).and_then(|file| file.write_all_at(&content(3), 0).map(|()| file))
-    })
-    .expect("write");
-    store(&source).clear_faults();
-    wait_for("the first file", TIMEOUT, || Ok(store(&source).get("b", "run/first").is_some())).expect("an upload");
+    within(TIMEOUT, move || ["first", "latest"].iter().try_for_each(|name| fs::write(dir.join(name), content(2))))
+        .expect("write");
+    // The next save waits until the closed file is stored, which is behind the held one.
+    let path = here.join("latest");
+    let rewrite =
+        std::thread::spawn(|| File::create(path).and_then(|file| file.write_all_at(&content(3), 0).map(|()| file)));
     std::thread::sleep(Duration::from_millis(500));
-    assert!(store(&source).get("b", "run/latest").is_none(), "a file was published while it was rewritten");
+    assert!(store(&source).get("b", "run/latest").is_none(), "a file has overtaken an earlier one");
+    store(&source).clear_faults();
+    let latest = within(TIMEOUT, move || rewrite.join().expect("the writer")).expect("write");
+    std::thread::sleep(Duration::from_millis(500));
+    let stored = store(&source).get("b", "run/latest").expect("the closed file");
+    assert!(stored == content(2), "a file was published while it was rewritten");
     let open = within(TIMEOUT, move || {
         latest.sync_all().expect("fsync");
         let files = Vec::from_iter((0..130).map(|n| File::create(here.join(n.to_string())).expect("create")));

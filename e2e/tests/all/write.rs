@@ -541,7 +541,7 @@ fn closed_by_children(m: &Path, behind: &OriginView) {
     let mut shell = Command::new("sh").args(["-c", &script]).stdin(std::process::Stdio::piped()).spawn().expect("sh");
     let go_on = shell.stdin.take();
     assert!(shell.wait().expect("sh").success());
-    assert!(!behind.exists("orphan"), "the shell's close is not the last one");
+    assert_eq!(behind.get("orphan").as_deref(), Some(&b"early\n"[..]), "the only writer so far has closed it");
     drop(go_on);
     let late = || Ok(behind.get("orphan").as_deref() == Some(&b"early\nlate\n"[..]));
     wait_for("what was written last", TIMEOUT, late).expect("late");
