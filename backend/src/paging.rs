@@ -1,14 +1,14 @@
 //! Ends a listing whose pages go in a circle, or stay empty for ever.
 //!
 //! The state has a fixed size, so that a page token can carry it from call to call. It remembers
-//! the pages whose number is a power of two (Brent's method), which finds a circle within three laps.
+//! the pages whose number is a power of two (Brent's method), and finds a circle in three laps.
 
 use efc_common::id::ContentId;
 use efc_common::{Error, Kind, Result};
 
 /// A versioned bucket can send many empty pages while it skips deleted objects.
 const EMPTY_PAGES_MAX: u32 = 10_000;
-/// Starts a token that carries this state. XML cannot hold this character, so no store's token does.
+/// Starts a token that carries this state. XML cannot hold it, so no store's token does.
 const TAG: char = '\x01';
 
 /// How far a listing has come.

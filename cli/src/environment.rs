@@ -6,10 +6,11 @@ use efc_common::spelling::closest;
 use std::env;
 
 /// The variables that users set.
-pub(crate) const VARIABLES: [&str; 10] = [
+pub(crate) const VARIABLES: [&str; 11] = [
     "EFC_AUTHORITY",
     "EFC_EVENTS_TOKEN",
     efc_common::hedge::AFTER_VARIABLE,
+    "EFC_INLINE_SOURCES",
     "EFC_INSECURE",
     LogArgs::VARIABLE,
     "EFC_MASTER",

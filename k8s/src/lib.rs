@@ -156,10 +156,10 @@ pub struct NodeArgs {
     /// outlive this container
     #[command(flatten)]
     trust: TrustArgs,
-    /// A source that any pod may mount as an inline volume without a key, with all below it
+    /// Sources that any pod may mount as an inline volume without a key, with all below them
     #[arg(long, value_name = "URL[ endpoint=URL]", value_delimiter = ',', env = "EFC_INLINE_SOURCES")]
     #[arg(value_parser = untrusted::OpenSource::parse)]
-    inline_source: Vec<untrusted::OpenSource>,
+    inline_sources: Vec<untrusted::OpenSource>,
     /// Memory limit for all processes of a mount combined, such as 4GiB
     #[arg(long, value_name = "SIZE")]
     memory_limit: Option<String>,

@@ -159,7 +159,7 @@ impl Publication<'_> {
         let (mut volume, credential) = self.volume()?;
         if self.pod.has_inline_volume() {
             if credential.is_none() {
-                volume.check_keyless(&self.node.inline_source)?;
+                volume.check_keyless(&self.node.inline_sources)?;
             }
             Handle::current().block_on(access::check_pod(&volume, self.pod))?;
         }

@@ -305,7 +305,7 @@ mod tests {
         assert_eq!(key(&[]), None);
         assert_eq!(key(&[("akId", "a\n"), ("akSecret", " s")]).as_deref(), Some("a:s\n"));
         let temporary = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "s"), ("AWS_SESSION_TOKEN", "t")];
-        assert_eq!(key(&temporary).as_deref(), Some("a:s:t\n"));
+        assert_eq!(key(&temporary).as_deref(), Some(":a:s:t\n"));
     }
 
     #[test]

@@ -137,8 +137,8 @@ impl SyncRun<'_> {
 
     /// Returns the names of the ACLs in which the copy `there` is behind its original.
     ///
-    /// Reading ACLs costs requests on both sides, so that is done only if the original's `ctime` allows
-    /// a change since the copy. A copy keeps the ACLs that it has inherited until its original changes.
+    /// Reading ACLs costs requests on both sides, so that is done only if the original's `ctime`
+    /// allows a change since the copy. A copy keeps inherited ACLs until its original changes.
     pub(crate) async fn outdated_acls(&self, from: &Node, there: &Node) -> Result<Vec<&'static [u8]>> {
         let may_have_changed = from.attr.ctime.secs.saturating_add(CLOCKS_DIFFER_SECS) >= there.attr.ctime.secs;
         if self.has_claimed_rights() || !from.attr.has_xattrs || !may_have_changed {

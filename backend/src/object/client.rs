@@ -59,7 +59,7 @@ use tracing::{debug, debug_span, trace};
 
 /// The maximum number of redirects that one request follows.
 const REDIRECTS_MAX: usize = 4;
-/// Outside its region, the internal endpoint of OSS is silent. Inside, this allows for a lost packet.
+/// The internal endpoint of OSS is silent outside its region. This allows for one lost packet.
 const INTERNAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A smaller difference between two clocks does not explain a refused signature.
 const SKEW_SECS_MIN: u64 = 10;

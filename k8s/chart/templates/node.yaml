@@ -60,7 +60,7 @@ spec:
             - --pki=/etc/efc/pki
             - --memory-limit={{ $root.Values.mounts.memoryLimit }}
             {{- range $root.Values.inlineSources }}
-            - {{ print "--inline-source=" . | quote }}
+            - {{ print "--inline-sources=" . | quote }}
             {{- end }}
             {{- end }}
             - --log-level={{ $root.Values.logLevel }}

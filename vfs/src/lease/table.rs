@@ -259,8 +259,8 @@ impl LeaseTable {
         self.use_lease(now, need, since)
     }
 
-    /// Like [`LeaseTable::try_admit`] for reading the directory `key`. If its lease covers all files
-    /// alike, the guard holds for them too.
+    /// Like [`LeaseTable::try_admit`] for reading the directory `key`. If its lease covers all
+    /// files alike, the guard holds for them too.
     pub fn try_admit_listing(&mut self, now: Moment, key: DirKey) -> Option<LeaseUse> {
         let need = LeaseSpec::read(key);
         let guard = self.try_admit(now, &need)?;

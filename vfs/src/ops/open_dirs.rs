@@ -15,7 +15,7 @@ pub(crate) enum Holder {
     Handle(u64),
 }
 
-struct Held {
+struct SharedListing {
     open: OpenDir,
     /// A listing that was asked for later has a larger number, and all that this one must show.
     number: u64,
@@ -25,7 +25,7 @@ struct Held {
 #[derive(Default)]
 pub(crate) struct OpenDirs {
     holders: HashMap<u64, Holder>,
-    held: HashMap<Holder, Held>,
+    held: HashMap<Holder, SharedListing>,
 }
 
 impl OpenDirs {
@@ -35,11 +35,11 @@ impl OpenDirs {
 
     pub(crate) fn insert(&mut self, fh: u64, holder: Holder, number: u64, open: OpenDir) {
         let held = match self.held.entry(holder) {
-            Entry::Vacant(free) => free.insert(Held { open, number, handles: 0 }),
+            Entry::Vacant(free) => free.insert(SharedListing { open, number, handles: 0 }),
             Entry::Occupied(taken) if taken.get().number > number => taken.into_mut(),
             Entry::Occupied(taken) => {
                 let held = taken.into_mut();
-                *held = Held { open, number, handles: held.handles };
+                *held = SharedListing { open, number, handles: held.handles };
                 held
             }
         };

@@ -143,8 +143,8 @@ async fn blocking<T: Send + 'static>(read: impl FnOnce() -> Result<T> + Send + '
 /// Builds the context through which reqsign accesses files, commands, the environment, HTTP and
 /// cryptography.
 ///
-/// It ignores `AWS_ENDPOINT_URL` and a profile's `endpoint_url`, which name the store. reqsign would
-/// take them for the token service too, and so hand the store a token that opens a role on AWS.
+/// It ignores `AWS_ENDPOINT_URL` and a profile's `endpoint_url`, which name the store. reqsign
+/// would take them for the token service too, and so hand the store a token for a role on AWS.
 pub(super) fn context(env: impl Env + Clone) -> Context {
     let aws_sts = env.var("AWS_ENDPOINT_URL_STS").filter(|u| !u.is_empty());
     Context::new()

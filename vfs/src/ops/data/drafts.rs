@@ -10,7 +10,7 @@
 
 use super::io::FileIo;
 use super::open::{Handle, Opening};
-use super::writers::{Phase, Sender};
+use super::writers::{HandlePhase, Sender};
 use crate::content_kind::LINE_BYTES_MAX;
 use crate::inodes::Inode;
 use crate::ops::FsCore;
@@ -51,10 +51,10 @@ impl FileIo {
     pub(crate) fn begin_write(&self, handle: &Handle, thread: u32, table: Option<u64>) -> Result<()> {
         self.note_writer(handle, thread, table);
         let mut used = handle.used.lock();
-        if let Phase::Refused(kind) = used.phase {
+        if let HandlePhase::Refused(kind) = used.phase {
             return Err(Error::new(kind, "an earlier write has failed, so the file will not be stored"));
         }
-        used.phase = Phase::Writing;
+        used.phase = HandlePhase::Writing;
         if used.dirty_since.is_none() || handle.file.is_clean() {
             used.dirty_since = Some(Instant::now());
         }
@@ -63,7 +63,7 @@ impl FileIo {
 
     /// Returns whether anybody has the file open for appending, once it is opened as `how` says.
     pub(super) fn has_appender(&self, inode: &Inode, how: Opening) -> bool {
-        let appends = |other: &Arc<Handle>| other.opening.appends() && other.used.lock().phase != Phase::Closed;
+        let appends = |other: &Arc<Handle>| other.opening.appends() && other.used.lock().phase != HandlePhase::Closed;
         how.appends() || self.files.writers_of(inode.id, 1).iter().any(appends)
     }
 
@@ -72,7 +72,7 @@ impl FileIo {
     pub(crate) async fn fail_save_if_refused<T>(&self, handle: &Handle, end: u64, outcome: &Result<T>) {
         let Some(e) = outcome.as_ref().err().filter(|e| !e.is(Kind::Unsupported)) else { return };
         if self.fail_save(&handle.inode, &*handle.file, Failure::Write { end }).await {
-            handle.used.lock().phase = Phase::Refused(e.kind());
+            handle.used.lock().phase = HandlePhase::Refused(e.kind());
         }
     }
 
@@ -100,8 +100,8 @@ impl FileIo {
         let closer = Sender { thread, process: self.kernel.downstream.process_of(thread), table: Some(table) };
         let is_writer = {
             let mut used = handle.used.lock();
-            if used.phase == Phase::Opening {
-                used.phase = Phase::Open;
+            if used.phase == HandlePhase::Opening {
+                used.phase = HandlePhase::Open;
             }
             used.is_writer(closer)
         };
@@ -120,8 +120,8 @@ impl FileIo {
                 self.writes.changes.finish_save(&*handle.file).await;
             }
             let mut used = handle.used.lock();
-            if !matches!(used.phase, Phase::Refused(_)) {
-                used.phase = Phase::Closed;
+            if !matches!(used.phase, HandlePhase::Refused(_)) {
+                used.phase = HandlePhase::Closed;
             }
         } else if self.writes.is_dirty(&*handle.file) {
             return Ok(((), RequestGuards::none()));
@@ -145,7 +145,7 @@ impl FileIo {
     async fn is_last_close(&self, handle: &Handle, closer: Sender) -> bool {
         let (opened, has_written) = {
             let used = handle.used.lock();
-            (used.opened, used.phase == Phase::Writing)
+            (used.opened, used.phase == HandlePhase::Writing)
         };
         let closing = Closing {
             thread: closer.thread,
@@ -170,7 +170,7 @@ impl FileIo {
     /// Returns the file's other handles for writing that their writers have not closed.
     fn other_writers(&self, handle: &Handle) -> Vec<Arc<Handle>> {
         let mut others = self.files.writers_of(handle.inode.id, 2);
-        others.retain(|other| other.fh != handle.fh && other.used.lock().phase != Phase::Closed);
+        others.retain(|other| other.fh != handle.fh && other.used.lock().phase != HandlePhase::Closed);
         others
     }
 
@@ -179,7 +179,7 @@ impl FileIo {
     /// That of `touch` is not. Neither is a RELEASE that arrives after the next save has begun. A
     /// handle that is merely open for writing does not hold up the one that has written.
     fn may_finish(&self, handle: &Handle) -> bool {
-        let is_writing = |handle: &Handle| handle.used.lock().phase == Phase::Writing;
+        let is_writing = |handle: &Handle| handle.used.lock().phase == HandlePhase::Writing;
         let others = self.other_writers(handle);
         others.is_empty() || is_writing(handle) && !others.iter().any(|other| is_writing(other))
     }
@@ -190,13 +190,13 @@ impl FileIo {
     pub(super) async fn end_handle(&self, handle: &Handle) -> bool {
         let phase = handle.used.lock().phase;
         if !self.writes.changes.progress(&*handle.file).is_begun {
-            let is_writing = |other: &Arc<Handle>| other.used.lock().phase == Phase::Writing;
-            return phase != Phase::Closed || !self.other_writers(handle).iter().any(is_writing);
+            let is_writing = |other: &Arc<Handle>| other.used.lock().phase == HandlePhase::Writing;
+            return phase != HandlePhase::Closed || !self.other_writers(handle).iter().any(is_writing);
         }
         if !handle.writes() || !self.may_finish(handle) {
             return false;
         }
-        if phase == Phase::Opening {
+        if phase == HandlePhase::Opening {
             self.fail_save(&handle.inode, &*handle.file, Failure::Abandoned).await;
         }
         self.writes.changes.finish_save(&*handle.file).await;
@@ -211,7 +211,7 @@ impl FileIo {
     pub(crate) async fn end_save_for_link(&self, inode: &Inode, thread: u32) -> Result<()> {
         let linker = Sender { thread, process: self.kernel.downstream.process_of(thread), table: None };
         let mut open = self.files.writers_of(inode.id, 1);
-        open.retain(|handle| handle.used.lock().phase != Phase::Closed);
+        open.retain(|handle| handle.used.lock().phase != HandlePhase::Closed);
         if open.iter().any(|handle| handle.used.lock().has_writer_besides(linker)) {
             return Err(Error::new(Kind::NotPermitted, "a bucket cannot link a file that is being written"));
         }

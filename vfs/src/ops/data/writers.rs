@@ -32,7 +32,7 @@ impl Sender {
 }
 
 #[derive(Debug)]
-struct Writer {
+struct WritingThread {
     sender: Sender,
     is_open: bool,
 }
@@ -45,15 +45,15 @@ pub(crate) struct HandleUse {
     /// The opener's process, or its thread if that is invisible. It is 0 once it has closed the
     /// file, or if nothing is known about it.
     opener: u32,
-    writers: Vec<Writer>,
+    writers: Vec<WritingThread>,
     /// When a write first found the file as it is at the store.
     pub(super) dirty_since: Option<Instant>,
-    pub(super) phase: Phase,
+    pub(super) phase: HandlePhase,
 }
 
 /// How far a handle has come.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum HandlePhase {
     /// Nothing shows yet that its `open` has returned.
     #[default]
     Opening,
@@ -72,7 +72,7 @@ impl HandleUse {
     }
 
     pub(crate) fn inherited(opener: u32) -> HandleUse {
-        HandleUse { opener, dirty_since: Some(Instant::now()), phase: Phase::Open, ..HandleUse::default() }
+        HandleUse { opener, dirty_since: Some(Instant::now()), phase: HandlePhase::Open, ..HandleUse::default() }
     }
 
     /// Makes a thread a writer. `process` is asked only for a new one.
@@ -86,7 +86,7 @@ impl HandleUse {
         self.writers
             .retain(|writer| writer.is_open && (writer.sender.thread != thread || writer.sender.table.is_some()));
         if self.writers.len() < WRITERS_MAX {
-            self.writers.push(Writer { sender: Sender { thread, process: process(), table }, is_open: true });
+            self.writers.push(WritingThread { sender: Sender { thread, process: process(), table }, is_open: true });
         }
     }
 
@@ -99,8 +99,8 @@ impl HandleUse {
         self.writers.iter().filter(|writer| writer.is_open).map(|writer| writer.sender)
     }
 
-    /// Returns whether `closer` is a writer that still has the file. In doubt it is, because a local
-    /// disk would have the data after any close.
+    /// Returns whether `closer` is a writer that still has the file. In doubt it is, because a
+    /// local disk would have the data after any close.
     pub(super) fn is_writer(&self, closer: Sender) -> bool {
         let may_be_opener = self.is_opener(closer).unwrap_or(self.writers.is_empty());
         may_be_opener || self.open_writers().any(|writer| writer.is(closer) != Some(false))

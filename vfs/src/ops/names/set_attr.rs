@@ -152,7 +152,7 @@ impl Edits {
     /// it has, even expired ones, so it can miss another mount's `chown`.
     ///
     /// # Errors
-    /// Returns [`Kind::NotPermitted`], [`Kind::Stale`] for an invisible thread, or the origin's error.
+    /// Returns [`Kind::NotPermitted`], [`Kind::Stale`] for an unseen thread, or the origin's error.
     pub(crate) async fn check_owner(&self, inode: &Arc<Inode>, thread: u32, guards: &RequestGuards) -> Result<()> {
         // A server checks the calls that are made as a user.
         if !self.source.users().checks_permissions || Actor::current().user().is_some() {
