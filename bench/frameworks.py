@@ -62,7 +62,7 @@ class Trace:
                 self.requests.append(json.loads(line))
 
     def since(self, begun):
-        """Returns a line for each request that has arrived since then, in the order of arrival."""
+        """Returns the milliseconds and a line for each request that has arrived since then, in order."""
         arrivals = []
         for traced in self.requests:
             request = traced["http"]["request"]
@@ -75,16 +75,25 @@ class Trace:
             if request.get("rawquery"):
                 target += "?" + urllib.parse.unquote(request["rawquery"])
             arrivals.append((ms, f"{ms:8.0f} ms  {request['method']:6} {status} {operation:24} {target}"))
-        return [line for _, line in sorted(arrivals)]
+        return sorted(arrivals)
+
+
+def waves(arrivals, rtt_ms):
+    """Returns the most requests that can have waited for each other, which takes a round trip each."""
+    count = 0
+    free_from = float("-inf")
+    for ms, _ in arrivals:
+        if ms >= free_from:
+            count += 1
+            free_from = ms + rtt_ms
+    return count
 
 
 class Bench(jobs.Store):
     def __init__(self, args):
         super().__init__(Path(os.environ["TMPDIR"]), args.rtt_ms)
         self.args = args
-        self.trace = None
-        if args.requests:
-            self.trace = Trace()
+        self.trace = Trace()
         if "juicefs" in args.tools:
             self.format_juicefs()
 
@@ -125,14 +134,16 @@ class Bench(jobs.Store):
             "up_mib": used["up"] / 2**20,
             "down_mib": used["down"] / 2**20,
         }
-        if self.trace:
-            result["trace"] = self.trace.since(far["begun"])
+        arrivals = self.trace.since(far["begun"])
+        if self.args.requests:
+            result["trace"] = [line for _, line in arrivals]
         self.run_program(tool, jobs.STORE, "check", job, folder)
         if not self.args.no_trips:
             near = self.run(tool, job, jobs.NEAR, f"{folder}-near")
             trips = self.trips(near["seconds"], far["seconds"])
-            # The times are noisy, but each round trip needs a request.
-            result["trips"] = max(0, min(trips, sum(requests.values())))
+            # The times are noisy, but each round trip needs a wave of requests, or one that the trace lacks.
+            untraced = max(0, sum(requests.values()) - len(arrivals))
+            result["trips"] = max(0, min(trips, waves(arrivals, self.args.rtt_ms) + untraced))
         return result
 
 
