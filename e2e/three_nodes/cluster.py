@@ -33,6 +33,7 @@ STATE = CACHE / "three-nodes"
 NODES = ["n1", "n2", "n3"]
 HIERARCHIES = "blkio cpu cpuacct cpuset devices freezer memory pids systemd".split()
 STORE = "http://10.88.0.1:9000"
+ALIBABA_NAS = "fs1.cn-hangzhou.nas.aliyuncs.com"
 STORE_ROOT = ("rootkey", "rootsecret")
 ISSUER = "http://10.88.0.1:9001"
 
@@ -228,7 +229,10 @@ class Cluster:
         common = ["--kubeconfig=admin.conf", "--leader-elect=false", "--secure-port=0"]
         spawn("manager", "kube-controller-manager", *common, "--service-account-private-key-file=accounts.key", "--root-ca-file=ca.crt")
         spawn("scheduler", "kube-scheduler", *common)
-        pathlib.Path("Corefile").write_text("cluster.local:53 {\n bind 10.88.0.1\n kubernetes {\n  kubeconfig admin.conf c\n }\n}\n")
+        pathlib.Path("Corefile").write_text(
+            "cluster.local:53 {\n bind 10.88.0.1\n kubernetes {\n  kubeconfig admin.conf c\n }\n}\n"
+            f"nas:53 aliyuncs.com:53 {{\n bind 10.88.0.1\n hosts /dev/null {{\n  10.88.0.1 nas {ALIBABA_NAS}\n }}\n}}\n"
+        )
         spawn("dns", "coredns", "-conf", "Corefile")
         for node in NODES:
             self.boot(node)
@@ -248,6 +252,17 @@ class Cluster:
         settings.update(IDENTITY_OPENID_ROLE_POLICY="readwrite")
         spawn("minio", "minio", "server", "--quiet", "--address=:9000", "store", **{f"MINIO_{k}": v for k, v in settings.items()})
         wait_for("MinIO", 60, lambda: run("mc", "alias", "set", "store", STORE, *STORE_ROOT))
+
+    def start_nas(self):
+        """Exports STATE/photos as nas:/photos."""
+        (STATE / "photos").mkdir()
+        (STATE / "ganesha.conf").write_text(f"""
+            NFS_CORE_PARAM {{ Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; }}
+            NFSV4 {{ Graceless = true; RecoveryRoot = {STATE}/recovery; }}
+            EXPORT {{ Export_Id = 1; Path = {STATE}/photos; Pseudo = /photos; Access_Type = RW; Squash = None; SecType = sys; FSAL {{ Name = VFS; }} }}
+        """)
+        spawn("ganesha", "ganesha.nfsd", "-F", "-L", "STDERR", "-f", STATE / "ganesha.conf", "-p", STATE / "ganesha.pid")
+        wait_for("the NAS", 60, lambda: "NFS SERVER INITIALIZED" in (STATE / "log/ganesha.log").read_text())
 
     def boot(self, node):
         # Cgroups from before a power cut would delay kubelet by two minutes.

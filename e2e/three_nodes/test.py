@@ -19,7 +19,8 @@ import time
 
 import fluid
 import oss2
-from cluster import HERE, NODES, STATE, STORE, STORE_ROOT, Cluster, apply, cgroups, get, is_ready, isolate, relay, run, spawn, wait_for
+import yaml
+from cluster import ALIBABA_NAS, HERE, NODES, STATE, STORE, STORE_ROOT, Cluster, apply, cgroups, get, is_ready, isolate, relay, run, spawn, wait_for
 
 PROGRAM = pathlib.Path(sys.argv[1]).resolve()
 ROOT = HERE.parent.parent
@@ -179,6 +180,16 @@ def runtime_state():
     """Returns the name of the Fluid runtime's cluster, and its clients' sessions."""
     status, sessions = (json.loads(in_pod("photos-master-2", "efc", command, "--json")) for command in ["status", "sessions"])
     return status["cluster"], sorted(session["session"] for session in sessions["sessions"])
+
+
+def check_strangers(master, worker, source):
+    """Checks that a pod of another namespace can neither read a runtime nor administer it, even with that namespace's certificate."""
+    address = get("pod", master)["status"]["podIP"]
+    for trust in "--insecure", "--pki=/pki":
+        for command in "status", "cache evict --all", f"workers drain {worker}", f"cache stat {source}":
+            line = f"efc {command} --master {address}:7480 {trust} 2>&1; echo status $?"
+            said = run("kubectl", "-n", "other", "exec", "stranger", "--", "sh", "-c", line)
+            assert "status 0" not in said and "certificate" in said, said
 
 
 def refused(word, *arguments):
@@ -478,8 +489,8 @@ class Test:
         wait_for("the end of the pod", TIMEOUT, lambda: not exists("unlucky"))
         assert "/refused are discarded" in event("unlucky", "WritesDiscarded") and "done" not in stored("data")
 
-    def create_a_runtime(self, endpoint=STORE, options={}):
-        fluid.create("s3://fluid", endpoint, "key", options)
+    def create_a_runtime(self, endpoint=STORE, options={}, source="s3://fluid"):
+        fluid.create(source, endpoint, "key", options)
         wait_for("the runtime's pods", TIMEOUT, lambda: [is_ready(pod) for pod in fluid.pods()] == [True] * 8)
         for client in fluid.pods("client"):
             wait_for("a mount", TIMEOUT, lambda: in_pod(client["metadata"]["name"], "grep", f"{fluid.TARGET} fuse", "/proc/mounts"))
@@ -529,6 +540,38 @@ class Test:
         del self.rates[b"/job/"]
         wait_for("the end of the pod", TIMEOUT, lambda: not exists("writer"))
         self.check_output("fluid/job")
+        run("kubectl", "delete", "dataset,cacheruntime", fluid.NAME)
+
+    def start_a_stranger_in_another_namespace(self):
+        run("kubectl", "create", "namespace", "other")
+        run(PROGRAM, "pki", "init", "theirs")
+        run(PROGRAM, "pki", "issue", "admin", "--shared", "--authority", "theirs", "--to", "their-admin")
+        run("kubectl", "-n", "other", "create", "secret", "generic", "pki", "--from-file=their-admin")
+        container = {"name": "c", "image": "efc.io/efc:new", "command": ["sleep", "3600"], "volumeMounts": [{"name": "pki", "mountPath": "/pki"}]}
+        spec = {"containers": [container], "volumes": [{"name": "pki", "secret": {"secretName": "pki"}}]}
+        wait_for("the stranger", TIMEOUT, lambda: apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "stranger", "namespace": "other"}, "spec": spec}) is None)
+        self.cluster.start_nas()
+        (STATE / "photos/cat").write_text("meow\n")
+
+    def run_the_articles_efc_runtime(self):
+        fluid.create_efc_runtime("efc-demo", f"{ALIBABA_NAS}:/photos/")
+        clients = lambda: get("pods", "-l", "role=efc-fuse")["items"]
+        wait_for("the clients", TIMEOUT, lambda: [is_ready(pod) for pod in clients()] == [True] * 3)
+        wait_for("the workers", TIMEOUT, lambda: len(json.loads(in_pod("efc-demo-master-0", "efc", "workers", "--json"))["workers"]) == 3)
+        names = [pod["metadata"]["name"] for pod in clients()]
+        assert [in_pod(name, "cat", "/efc/efc-fuse/cat") for name in names] == ["meow\n"] * 3
+        assert len(json.loads(in_pod(names[0], "efc", "sessions", "--json"))["sessions"]) == 3
+        check_strangers("efc-demo-master-0", "efc-demo-worker-0", f"nfs://{ALIBABA_NAS}/photos")
+        run("kubectl", "delete", "dataset,efcruntime", "efc-demo")
+
+    def run_the_readmes_runtime_and_a_dataload(self):
+        text = re.search(r"^```yaml\n(apiVersion: data.fluid.io.*?)^```", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)[1]
+        source = next(yaml.safe_load_all(text))["spec"]["mounts"][0]["mountPoint"]
+        wait_for("the end of the former runtime", TIMEOUT, lambda: not fluid.pods())
+        self.create_a_runtime(source=source)
+        assert "1 files (5 B) are cached" in finish(fluid.loader())
+        assert finish(application("reader", "n1", fluid.volume(), "cat train/cat")) == "meow\n"
+        check_strangers("photos-master-0", "photos-worker-0", source)
 
 
 def main():
@@ -561,6 +604,9 @@ def main():
         test.delete_one_two_and_all_of_its_masters,
         test.describe_a_dataset_without_a_leader,
         test.create_the_dataset_again_with_writeback,
+        test.start_a_stranger_in_another_namespace,
+        test.run_the_articles_efc_runtime,
+        test.run_the_readmes_runtime_and_a_dataload,
     ]:
         try:
             step()

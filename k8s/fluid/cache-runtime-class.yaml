@@ -5,8 +5,7 @@
 # Fluid replaces the resources of each pod's first container with those of the runtime. The requests
 # here are on other containers, and count for the whole pod.
 #
-# The certificates come from the Secrets efc-pki-ROLE in the dataset's namespace (see
-# docs/guides/fluid.md). Without these Secrets, connections are not encrypted.
+# The operator creates the Secrets efc-fluid-ROLE in the dataset's namespace.
 apiVersion: data.fluid.io/v1alpha1
 kind: CacheRuntimeClass
 metadata:
@@ -57,7 +56,6 @@ topology:
             args: [fluid, run]
             env:
               - {name: EFC_PKI, value: /etc/efc/pki}
-              - {name: EFC_INSECURE, value: "true"}
               - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
               - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
               - {name: STATE, valueFrom: {fieldRef: {fieldPath: "metadata.annotations['efc.io/state']"}}}
@@ -72,8 +70,8 @@ topology:
               - {name: master, mountPath: /etc/efc/master}
               - {name: pki, mountPath: /etc/efc/pki}
         volumes:
-          - {name: master, secret: {secretName: efc-pki-master, optional: true}}
-          - {name: pki, secret: {secretName: efc-pki-admin, optional: true}}
+          - {name: master, secret: {secretName: efc-fluid-master}}
+          - {name: pki, secret: {secretName: efc-fluid-admin}}
           - {name: state, hostPath: {path: /var/lib/efc/fluid, type: DirectoryOrCreate}}
           - {name: run, emptyDir: {medium: Memory}}
   worker:
@@ -92,7 +90,7 @@ topology:
           - name: worker
             image: efc.io/efc:1.0.0
             args: [fluid, run]
-            env: [{name: EFC_PKI, value: /etc/efc/pki}, {name: EFC_INSECURE, value: "true"}]
+            env: [{name: EFC_PKI, value: /etc/efc/pki}]
             readinessProbe:
               httpGet: {path: /healthz, port: 7101}
               periodSeconds: 5
@@ -101,7 +99,7 @@ topology:
               - {name: pki, mountPath: /etc/efc/pki}
               - {name: node, mountPath: /run/efc/node, readOnly: true}
         volumes:
-          - {name: pki, secret: {secretName: efc-pki-worker, optional: true}}
+          - {name: pki, secret: {secretName: efc-fluid-worker}}
           # The guard writes the node's zone here.
           - {name: node, hostPath: {path: /run/efc/node, type: DirectoryOrCreate}}
   client:
@@ -119,7 +117,7 @@ topology:
           - name: client
             image: efc.io/efc:1.0.0
             args: [fluid, run]
-            env: [{name: EFC_PKI, value: /etc/efc/pki}, {name: EFC_INSECURE, value: "true"}]
+            env: [{name: EFC_PKI, value: /etc/efc/pki}]
             securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0}
             volumeMounts:
               - {name: state, mountPath: /var/lib/efc}
@@ -137,7 +135,7 @@ topology:
               - {name: mounts, mountPath: /runtime-mnt, mountPropagation: Bidirectional}
               - {name: run, mountPath: /run/efc, mountPropagation: HostToContainer}
         volumes:
-          - {name: pki, secret: {secretName: efc-pki-client, optional: true}}
+          - {name: pki, secret: {secretName: efc-fluid-client}}
           - {name: mounts, hostPath: {path: /runtime-mnt, type: DirectoryOrCreate}}
           - {name: state, emptyDir: {}}
           - {name: staging, emptyDir: {}}
@@ -146,9 +144,9 @@ topology:
           - {name: run, hostPath: {path: /run/efc, type: DirectoryOrCreate}}
 dataOperationSpecs:
   - name: DataLoad
-    # Requires Fluid 1.1.0-alpha.11 or later. The runtime must not use certificates, because Fluid
-    # mounts no Secrets in this pod.
-    command: [env, EFC_INSECURE=true, /usr/bin/efc, fluid, dataload]
+    # Requires Fluid 1.1.0-alpha.11 or later. The operator recognises this command, and brings its
+    # pod a certificate.
+    command: [/usr/bin/efc, fluid, dataload]
 ---
 # Fluid's webhook reads the runtimes of pods that have a Fluid label. As of July 2026, Fluid's own
 # chart does not allow it to read CacheRuntimes, so such pods cannot start without this role.

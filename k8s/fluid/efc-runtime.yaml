@@ -1,5 +1,5 @@
-# A dataset on an Alibaba Cloud NAS, its EFCRuntime, a network policy, and a pod that mounts it. Fill
-# in the address of the NAS and the directory.
+# A dataset on an Alibaba Cloud NAS, its EFCRuntime, and a pod that mounts it. Fill in the
+# address of the NAS and the directory.
 apiVersion: data.fluid.io/v1alpha1
 kind: Dataset
 metadata: {name: models}
@@ -14,7 +14,6 @@ kind: EFCRuntime
 metadata: {name: models}
 spec:
   replicas: 1
-  # A network policy cannot protect pods on the host network.
   master: {networkMode: ContainerNetwork, version: {image: efc.io/efc, imageTag: 1.0.0-root}}
   worker:
     networkMode: ContainerNetwork
@@ -26,15 +25,6 @@ spec:
     resources: {requests: {cpu: 100m, memory: 256Mi}}
   tieredstore:
     levels: [{mediumtype: MEM, path: /dev/shm, quota: 8Gi}]
----
-# The runtime's pods have no authentication, so only they may reach each other.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata: {name: models}
-spec:
-  podSelector: {matchLabels: {app: efc, release: models}}
-  policyTypes: [Ingress]
-  ingress: [{from: [{podSelector: {matchLabels: {app: efc, release: models}}}]}]
 ---
 apiVersion: v1
 kind: Pod

@@ -1,7 +1,7 @@
 # Adds what Fluid cannot set for EFC's runtimes. Apply it once, before the other files here.
 #
-#   efc-operator  keeps each master on the node that has its state, creates disruption budgets, and
-#                 reports a dataset without a leader
+#   efc-operator  issues and renews certificates, keeps each master on the node that has its state,
+#                 creates disruption budgets, and reports a dataset without a leader
 #   efc-guard     keeps pods and nodes until the clients have uploaded their files, and tells
 #                 workers and clients their zone
 #
@@ -39,7 +39,14 @@ metadata: {name: efc-fluid-operator}
 rules:
   - {apiGroups: [workload.fluid.io], resources: [advancedstatefulsets], verbs: [get, list, patch]}
   - {apiGroups: [apps], resources: [statefulsets], verbs: [get, list, patch]}
+  - {apiGroups: [apps], resources: [daemonsets], verbs: [get, patch]}
   - {apiGroups: [data.fluid.io], resources: [datasets], verbs: [get]}
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [efc-fluid-authority, efc-fluid-master, efc-fluid-worker, efc-fluid-client, efc-fluid-admin]
+    verbs: [get, create, patch]
+  - {apiGroups: [""], resources: [services], verbs: [create, patch]}
+  - {apiGroups: [""], resources: [pods/ephemeralcontainers], verbs: [patch]}
   - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [create, patch]}
   - {apiGroups: [""], resources: [pods], verbs: [get, list, patch, delete]}
   - {apiGroups: [""], resources: [nodes], verbs: [get]}

@@ -114,12 +114,12 @@ def with_packages(sbom, packages):
     return json.dumps(document, indent=1) + "\n"
 
 
-def image(layout, architecture, layers, plain, tag, user, environment):
+def image(layout, architecture, layers, plain, tag, user):
     """Adds the image for one architecture that runs as `user`, and returns its descriptor."""
     platform = {"architecture": architecture, "os": "linux"}
     config = {
         **platform,
-        "config": {"Entrypoint": ["/usr/bin/efc"], "User": f"{user}:{user}", "Env": ["PATH=/usr/bin:/bin", *environment], "WorkingDir": "/"},
+        "config": {"Entrypoint": ["/usr/bin/efc"], "User": f"{user}:{user}", "Env": ["PATH=/usr/bin:/bin"], "WorkingDir": "/"},
         "rootfs": {"type": "layers", "diff_ids": plain},
     }
     manifest = {
@@ -164,8 +164,8 @@ def add_layers(layout, program, tools):
 def main(version, output, *programs):
     layout, tools, entries = Layout(), [], []
     platforms = [add_layers(layout, program, tools) for program in programs]
-    for tag, user, environment in [(version, USER, []), (f"{version}-root", 0, ["EFC_INSECURE=true"])]:
-        entry = layout.blob("index.v1+json", index_of([image(layout, *one, tag, user, environment) for one in platforms]))
+    for tag, user in [(version, USER), (f"{version}-root", 0)]:
+        entry = layout.blob("index.v1+json", index_of([image(layout, *one, tag, user) for one in platforms]))
         # containerd reads the full name from its own annotation. Other tools read the tag from the
         # standard annotation.
         entries.append({**entry, "annotations": {"org.opencontainers.image.ref.name": tag, "io.containerd.image.name": f"efc.io/efc:{tag}"}})

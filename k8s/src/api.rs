@@ -171,6 +171,11 @@ pub(crate) fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
+/// Returns a string of an object, which is empty if the field is missing.
+pub(crate) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
 /// Returns whether a pod or a node has a condition, such as `Ready`.
 pub(crate) fn has_condition(object: &Value, name: &str) -> bool {
     list(&object["status"]["conditions"]).any(|c| c["type"] == name && c["status"] == "True")

@@ -230,8 +230,8 @@ pub fn master_option(list: &str) -> String {
 
 /// Returns the option that gives a mount this `trust`, unless that is the default.
 pub fn trust_option(trust: &TrustArgs) -> Option<String> {
-    let TrustArgs { pki, insecure } = trust.clone().resolved();
-    pki.map(|dir| format!("pki={}", escaped(&dir.to_string_lossy()))).or(insecure.then(|| "insecure".into()))
+    let TrustArgs { pki, insecure } = trust;
+    pki.as_ref().map(|dir| format!("pki={}", escaped(&dir.to_string_lossy()))).or(insecure.then(|| "insecure".into()))
 }
 
 /// The options whose value is a path on this host.

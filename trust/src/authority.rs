@@ -4,7 +4,7 @@
 //! processes that present a join token. A join token is a short-lived certificate without a role of
 //! its own, encoded as text together with its key.
 
-use crate::files::{AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE};
+use crate::files::{AUTHORITY_FILE, AUTHORITY_KEY_FILE, CERTIFICATE_FILE, KEY_FILE};
 use crate::issuance::Issuance;
 use crate::role::{DOMAIN, Peer, Permission, Role};
 use efc_common::error::Context;
@@ -23,8 +23,6 @@ use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// The authority's private key. Anyone who has it can impersonate any member of the cluster.
-const AUTHORITY_KEY_FILE: &str = "ca.key";
 /// The subject name of every EFC authority, and so the issuer name in its certificates.
 const AUTHORITY_NAME: &str = "EFC authority";
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
@@ -148,12 +146,28 @@ impl Authority {
                 Error::new(Kind::Invalid, text).caused_by(e)
             })
         };
-        let certificate = read(AUTHORITY_FILE)?;
-        let key = read(AUTHORITY_KEY_FILE)?;
-        let key = KeyPair::from_pem(&key).map_err(|e| {
+        Authority::from_pem(read(AUTHORITY_FILE)?, &read(AUTHORITY_KEY_FILE)?).map_err(|e| {
             Error::new(Kind::Invalid, format!("{} is invalid", dir.join(AUTHORITY_KEY_FILE).display())).caused_by(e)
-        })?;
+        })
+    }
+
+    /// Restores an authority from [`Authority::certificate`] and [`Authority::key`].
+    ///
+    /// # Errors
+    /// Returns [`Kind::Invalid`] if the key is malformed.
+    pub fn from_pem(certificate: String, key: &str) -> Result<Authority> {
+        let key = KeyPair::from_pem(key).map_err(|e| Error::new(Kind::Invalid, "not a private key").caused_by(e))?;
         Ok(Authority { certificate, key })
+    }
+
+    /// Returns the authority's own certificate in PEM format.
+    pub fn certificate(&self) -> &str {
+        &self.certificate
+    }
+
+    /// Returns the authority's private key in PEM format.
+    pub fn key(&self) -> String {
+        self.key.serialize_pem()
     }
 
     /// Writes `ca.crt` and `ca.key` to `dir`, creating the directory if needed.
@@ -163,7 +177,7 @@ impl Authority {
     /// accident would lock everyone out.
     pub fn save(&self, dir: &Path) -> Result<()> {
         fs::create_dir_all(dir).context(format!("create {}", dir.display()))?;
-        write_new(&dir.join(AUTHORITY_KEY_FILE), &self.key.serialize_pem(), 0o600, None)?;
+        write_new(&dir.join(AUTHORITY_KEY_FILE), &self.key(), 0o600, None)?;
         write_new(&dir.join(AUTHORITY_FILE), &self.certificate, 0o644, None)
     }
 

@@ -35,11 +35,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// The certificates of the trusted authorities.
-pub(crate) const AUTHORITY_FILE: &str = "ca.crt";
+pub const AUTHORITY_FILE: &str = "ca.crt";
 /// The certificate that is presented to peers.
-pub(crate) const CERTIFICATE_FILE: &str = "tls.crt";
+pub const CERTIFICATE_FILE: &str = "tls.crt";
 /// The private key for that certificate.
-pub(crate) const KEY_FILE: &str = "tls.key";
+pub const KEY_FILE: &str = "tls.key";
+/// The authority's private key. Anyone who has it can impersonate any member of the cluster.
+pub const AUTHORITY_KEY_FILE: &str = "ca.key";
 /// When the certificate expires within this time, new connections log a warning once a day.
 const EXPIRES_SOON: Duration = Duration::from_secs(21 * DAY_SECS);
 const DAY_SECS: u64 = 86_400;
@@ -54,7 +56,7 @@ pub struct TrustArgs {
     /// Directory with the certificate of this process: ca.crt, tls.crt and tls.key (see `efc pki`)
     #[cfg_attr(feature = "clap", arg(long, env = "EFC_PKI", value_name = "DIR", global = true, display_order = 100))]
     pub pki: Option<PathBuf>,
-    /// If --pki provides no certificate, talk to other hosts unencrypted and accept all peers
+    /// Without --pki, talk to other hosts unencrypted and accept all peers
     #[cfg_attr(feature = "clap", arg(long, env = "EFC_INSECURE", global = true, display_order = 100))]
     #[cfg_attr(feature = "clap", arg(value_parser = is_yes, num_args = 0, default_missing_value = "yes"))]
     pub insecure: bool,
@@ -66,22 +68,7 @@ impl TrustArgs {
     pub fn from_env() -> TrustArgs {
         let insecure = std::env::var("EFC_INSECURE").is_ok_and(|text| is_yes(&text) == Ok(true));
         let pki = std::env::var_os("EFC_PKI").filter(|dir| !dir.is_empty());
-        TrustArgs { pki: pki.and_then(|dir| absolute_path(dir).ok()), insecure }.resolved()
-    }
-
-    /// Chooses between `pki` and `insecure` if both are set.
-    ///
-    /// A Pod with an optional Secret sets both, and gets an empty directory if the Secret does not
-    /// exist. Only that case selects `insecure`. Any other problem with the directory causes an
-    /// error when it is loaded.
-    pub fn resolved(self) -> TrustArgs {
-        // Check only for our files, because kubelet adds its own to the directory.
-        let is_empty = |dir: &Path| fs::read_dir(dir).is_ok() && !files(dir).iter().any(|file| file.exists());
-        match self {
-            TrustArgs { pki: Some(dir), insecure: true } if is_empty(&dir) => TrustArgs { pki: None, insecure: true },
-            TrustArgs { pki: Some(dir), .. } => TrustArgs { pki: Some(dir), insecure: false },
-            other => other,
-        }
+        TrustArgs { pki: pki.and_then(|dir| absolute_path(dir).ok()), insecure }
     }
 
     /// Returns the [`Trust`] that these options select.
@@ -89,8 +76,8 @@ impl TrustArgs {
     /// # Errors
     /// See [`Trust::load`].
     pub fn load(&self) -> Result<Trust> {
-        match self.clone().resolved() {
-            TrustArgs { pki: Some(dir), .. } => Trust::load(&dir),
+        match self {
+            TrustArgs { pki: Some(dir), .. } => Trust::load(dir),
             TrustArgs { insecure: true, .. } => Ok(Trust::insecure()),
             TrustArgs { insecure: false, .. } => Ok(Trust::host_only()),
         }

@@ -1,16 +1,17 @@
 //! Simulates how Fluid runs an EFCRuntime. Fluid starts each pod with `/entrypoint.sh VERB`,
-//! publishes the workers' addresses in a file, and searches the mount table for the mount.
+//! and searches the mount table for the mount.
 //!
-//! The arguments and file contents are taken from Fluid's `efc` chart (v1.1.0-alpha).
+//! The arguments are taken from Fluid's `efc` chart (v1.1.0-alpha). The variables and certificates
+//! are those that EFC's operator adds.
 
 use efc_e2e::net::Lan;
 use efc_e2e::tree::listed;
-use efc_e2e::{kill, program, server_of, sized, wait_for, within};
+use efc_e2e::{Pki, kill, program, server_of, sized, wait_for, within};
 use efc_testkit::ganesha::GaneshaOptions;
 use efc_testkit::process::Guarded;
 use efc_testkit::{Ganesha, assert_in_time, scratch};
 use nix::sys::signal::Signal;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -33,6 +34,7 @@ struct Runtime {
     nas: Ganesha,
     export: TempDir,
     dir: TempDir,
+    pki: Pki,
 }
 
 impl Runtime {
@@ -43,18 +45,9 @@ impl Runtime {
         let names = NAMES.iter().enumerate().map(|(i, name)| format!("{} {name}\n", lan.address(i)));
         fs::write(dir.path().join("hosts"), format!("127.0.0.1 localhost\n{}", names.collect::<String>()))
             .expect("hosts");
-        fs::create_dir(dir.path().join("efc")).expect("mkdir");
         std::os::unix::fs::symlink(program("efc").expect("efc"), dir.path().join("entrypoint.sh")).expect("link");
-        let runtime = Runtime { lan, nas: nas.expect("NFS"), export, dir };
-        runtime.write_endpoints(&json!({}));
-        runtime
-    }
-
-    /// Replaces the file of worker endpoints, which Fluid provides through a ConfigMap.
-    fn write_endpoints(&self, endpoints: &Value) {
-        let (file, new) = (self.dir.path().join("efc/efc-worker-endpoints.json"), self.dir.path().join("efc/new"));
-        fs::write(&new, endpoints.to_string()).expect("write");
-        fs::rename(new, file).expect("rename");
+        let pki = Pki::new(dir.path()).expect("certificates");
+        Runtime { lan, nas: nas.expect("NFS"), export, dir, pki }
     }
 
     fn mountpoint(&self) -> PathBuf {
@@ -68,12 +61,14 @@ impl Runtime {
         fs::create_dir_all(&home).expect("mkdir");
         let script = "mount -t tmpfs none /mnt && mkdir /mnt/u /mnt/w && \
                       mount -t overlay -o lowerdir=/etc,upperdir=/mnt/u,workdir=/mnt/w none /etc && \
-                      cat \"$0/hosts\" > /etc/hosts && mkdir -p /etc/efc && mount --bind \"$0/efc\" /etc/efc && \
+                      cat \"$0/hosts\" > /etc/hosts && mkdir /etc/efc-pki && ln -s \"$MASTER_PKI\" /etc/efc-pki/master && \
                       mkdir -p /run/efc && mount -t tmpfs none /run/efc && mount -t tmpfs none /var/lib && \
                       exec \"$0/entrypoint.sh\" \"$@\"";
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.lan.nodes[node].name, "sh", "-c", script]).arg(self.dir.path()).args(args);
-        command.env("HOSTNAME", name).env("EFC_INSECURE", "true");
+        command.env("POD_NAME", name).env("POD_IP", self.lan.address(node)).env("EFC_MASTER", "demo-master-0:7480");
+        command.env("EFC_PKI", self.pki.of(if args[0] == "worker" { "worker" } else { "client" }));
+        command.env("MASTER_PKI", self.pki.of("master"));
         Guarded::spawn(name, command, &home).expect("spawn")
     }
 
@@ -142,16 +137,11 @@ fn spawn_appender(path: PathBuf, stop: &Arc<AtomicBool>) -> thread::JoinHandle<u
 fn an_efc_runtime_serves_and_its_client_may_be_killed() {
     let r = Runtime::new();
     fs::write(r.export.path().join("there"), "content").expect("write");
-    // The first client must mount even though there is no master or worker yet.
-    let (mut client, _) = r.start_client();
     let master = r.start("demo-master-0", &["master", "nas:/", "/efc/efc-master", "client_owner=default-demo-master"]);
     let line = || fs::read(format!("/proc/{}/cmdline", master.pid())).unwrap_or_default();
     wait_for("a master that Fluid takes for alive", TIMEOUT, || Ok(line().starts_with(b"master.py"))).expect("alive");
     let workers = ["demo-worker-0", "demo-worker-1"].map(|name| r.start_worker(name));
-    // The first endpoint belongs to a pod that no longer exists.
-    let stale = format!("{}:{WORKER_PORT}", r.lan.address(200));
-    let ready = [1, 2].map(|node| format!("{}:{WORKER_PORT}", r.lan.address(node)));
-    r.write_endpoints(&json!({ "containerendpoints": [stale, ready[0], ready[1]] }));
+    let (mut client, _) = r.start_client();
     let (efc, mountpoint) = (program("efc").expect("efc"), r.mountpoint().display().to_string());
     wait_for("a mount with two workers", TIMEOUT, || {
         let stats = r.exec(&client, &efc, &["stats", &mountpoint, "--json"]);
@@ -160,12 +150,6 @@ fn an_efc_runtime_serves_and_its_client_may_be_killed() {
         Ok(ids == ["demo-worker-0", "demo-worker-1"])
     })
     .unwrap_or_else(|e| panic!("{e}: {} {}", workers[1].log_tail(), client.log_tail()));
-    // The client no longer needs its embedded master and worker.
-    wait_for("three processes", TIMEOUT, || {
-        let pids = Command::new("ip").args(["netns", "pids", &r.lan.nodes[3].name]).output()?;
-        Ok(pids.stdout.iter().filter(|byte| **byte == b'\n').count() == 3)
-    })
-    .expect("only the supervisor, the mount process and the master watcher should remain");
     let there = r.seen_by(&client).join("there");
     assert_eq!(within(TIMEOUT, move || fs::read_to_string(there)).expect("read"), "content");
 

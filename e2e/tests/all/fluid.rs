@@ -151,7 +151,6 @@ impl Runtime {
             ("EFC_RUN_DIR", run.display().to_string()),
             // These match the settings of the CacheRuntimeClass.
             ("EFC_PKI", self.pki.of(role)),
-            ("EFC_INSECURE", "true".into()),
             ("EFC_TRUST_DATASETS", "true".into()),
         ]
     }
@@ -258,8 +257,9 @@ fn a_cache_runtime_serves_loads_scales_and_reports() {
     }
     wait_for("two workers", TIMEOUT, || Ok(r.workers() == 2)).unwrap_or_else(|e| panic!("{e}: {}", r.log("worker-0")));
     let list_workers = ["workers", "--master", "demo-master-0.svc-demo-master:7480"];
-    let nothing = scratch("no-certificate").expect("scratch");
-    let unauthenticated = r.exec("master-0", &list_workers, &[("EFC_PKI", &nothing.path().display().to_string())]);
+    let mut stranger = Command::new("ip");
+    stranger.args(["netns", "exec", &r.lan.nodes[7].name]).arg(program("efc").expect("efc"));
+    let unauthenticated = stranger.args(list_workers).arg("--insecure").output().expect("run");
     let message = String::from_utf8_lossy(&unauthenticated.stderr);
     assert!(
         !unauthenticated.status.success() && message.contains("demo-master-0"),

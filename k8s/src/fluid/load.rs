@@ -3,15 +3,18 @@
 //! The DataLoad's Pod has no credentials, so it also gets directory listings from the workers.
 
 use super::config::{FluidMount, RuntimeConfig};
-use super::{cluster, masters};
+use super::{courier, masters};
 use bytes::Bytes;
 use efc_catalog::Catalog;
 use efc_catalog::warm::{Walk, WarmTarget};
+use efc_client::cluster::ClusterView;
+use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions, Replicas};
 use efc_common::node::{Attr, Node, Time};
 use efc_common::task::TaskGroup;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
+use efc_trust::TrustArgs;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -29,7 +32,14 @@ const PRINT_INTERVAL: Duration = Duration::from_secs(5);
 /// cached.
 pub(super) async fn load(config: &RuntimeConfig) -> Result<()> {
     let [paths, counts] = [PATHS, REPLICAS].map(|name| std::env::var(name).unwrap_or_default());
-    let cluster = cluster(masters(config)).await?;
+    // A master's Pod has a certificate, and a DataLoad's has none.
+    let (trust, _file) = match TrustArgs::from_env() {
+        TrustArgs { pki: None, insecure: false } => {
+            courier::receive().await.map(|(trust, file)| (trust, Some(file)))?
+        }
+        given => (given.load()?, None),
+    };
+    let cluster = ClusterView::connect(MasterClient::new(masters(config), &trust)?).await?;
     let tasks = TaskGroup::new();
     let ring = cluster.watch(&tasks);
     let mut walks = BTreeMap::<Replicas, Vec<WarmTarget>>::new();

@@ -8,16 +8,19 @@
 //! summary      reports the statistics that `kubectl get dataset` shows
 //! columns      writes those statistics to the Kubernetes API for a ThinRuntime
 //! load         runs a DataLoad, which warms up the cache
-//! operator     keeps the masters on the nodes that have their state
+//! operator     issues certificates, and keeps the masters on the nodes that have their state
 //! efc_runtime  implements the EFCRuntime, which passes arguments instead of an environment
 //! ```
 //! Fluid mounts a configuration file (`config`) into every Pod, and replaces it when the
 //! Dataset changes. It runs `mount-ufs` and `report-summary` in the first master's Pod. Both
 //! commands print one JSON object to stdout.
 
+mod certificates;
 mod columns;
+mod completion;
 mod config;
 mod count;
+mod courier;
 mod efc_runtime;
 mod load;
 mod operator;
@@ -63,6 +66,9 @@ pub enum FluidCommand {
     /// Fill the cache (DataLoad of a CacheRuntimeClass)
     #[command(after_help = "Example: FLUID_DATALOAD_DATA_PATH=/train:/test efc fluid dataload")]
     Dataload,
+    /// Pass a certificate to the DataLoad in this Pod (started by the operator)
+    #[command(hide = true)]
+    Courier,
     /// Remove the mounts that dead clients leave on this node
     ///
     /// Runs until it is stopped, as the second container of a CacheRuntime's client.
@@ -72,7 +78,7 @@ pub enum FluidCommand {
         #[arg(value_name = "DIRECTORY")]
         top: PathBuf,
     },
-    /// Keep the masters of all runtimes on the nodes that have their state
+    /// Issue the certificates of all runtimes, and keep their masters on the nodes that have their state
     #[command(after_help = "Example (Deployment in k8s/fluid/operator.yaml):\n  args: [fluid, operate]")]
     Operate,
     /// Keep pods and this node until the clients have uploaded their files
@@ -120,6 +126,7 @@ impl FluidCommand {
             FluidCommand::MountUfs => run_entry(summary::report_reachable),
             FluidCommand::ReportSummary => run_entry(summary::report),
             FluidCommand::Dataload => run_entry(load::load),
+            FluidCommand::Courier => block_on(courier::deliver()),
         }
     }
 }
@@ -127,10 +134,14 @@ impl FluidCommand {
 /// Runs one of the short commands that Fluid starts for a CacheRuntime.
 fn run_entry(entry: impl AsyncFnOnce(&RuntimeConfig) -> Result<()>) -> Result<()> {
     let config = RuntimeConfig::read(&config_path())?;
+    block_on(entry(&config))
+}
+
+fn block_on(work: impl Future<Output = Result<()>>) -> Result<()> {
     let filter = std::env::var(LogArgs::VARIABLE).unwrap_or_else(|_| "warn".into());
     log::install(&filter, log::Format::Text, None)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let done = runtime.block_on(entry(&config));
+    let done = runtime.block_on(work);
     // An unresponsive source must not prevent the process from exiting.
     runtime.shutdown_background();
     done
@@ -139,7 +150,7 @@ fn run_entry(entry: impl AsyncFnOnce(&RuntimeConfig) -> Result<()>) -> Result<()
 /// Returns the masters of the Fluid runtime in whose Pod this process runs, if any. An element may
 /// hold several addresses, separated by semicolons.
 pub fn masters_of_pod() -> Vec<String> {
-    let Ok(config) = RuntimeConfig::read(&config_path()) else { return efc_runtime::noted_master() };
+    let Ok(config) = RuntimeConfig::read(&config_path()) else { return Vec::new() };
     let options = std::env::var("MOUNT_OPTIONS").unwrap_or_default();
     let thin = options.split(',').filter_map(|option| option.strip_prefix("master=")).map(String::from);
     masters(&config).into_iter().chain(thin).collect()

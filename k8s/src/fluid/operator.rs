@@ -1,17 +1,18 @@
-//! `efc fluid operate`, which gives the masters of Fluid's runtimes what Fluid does not.
+//! `efc fluid operate`, which gives Fluid's runtimes what Fluid does not.
 //!
 //! It keeps each master on the node that has its state ([`crate::place`]), creates disruption
-//! budgets, and reports a dataset without a leader. Fluid has no template for an EFCRuntime's
-//! master, so this also completes that StatefulSet.
+//! budgets, and reports a dataset without a leader. It also provides [`super::certificates`], sends
+//! them to DataLoads ([`super::courier`]), and completes EFCRuntimes ([`super::completion`]).
 
-use crate::api::{Api, list};
-use crate::place::{GATE, Group, Homes, POLL_EVERY, STATE_ANNOTATION};
+use super::{certificates, completion, courier};
+use crate::api::{Api, list, text};
+use crate::place::{GATE, Group, Homes, POLL_EVERY};
 use efc_common::{Error, Kind, Result};
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
-use tracing::{info, warn};
+use tracing::warn;
 
 /// The API groups and resources of the masters' workloads, with the label selector for each.
 const WORKLOADS: [(&str, &str, &str); 2] = [
@@ -32,6 +33,8 @@ struct Managed {
     settled: Value,
     /// The number of masters for which the budget was made.
     budgeted: usize,
+    /// When the certificates were last found in order.
+    certified_at: Option<Instant>,
     leaderless_since: Option<Instant>,
     warned_at: Option<Instant>,
 }
@@ -41,11 +44,12 @@ pub(super) async fn operate(api: &Api) {
     let mut all = HashMap::new();
     let mut logged = None::<Instant>;
     loop {
-        if let Err(e) = operate_once(api, &mut all).await
+        let (masters, loaders) = join(operate_once(api, &mut all), courier::send_all(api)).await;
+        if let Err(e) = masters.and(loaders)
             && logged.is_none_or(|at| at.elapsed() > REPEAT_AFTER)
         {
             logged = Some(Instant::now());
-            warn!(error = %e, "cannot look after some masters; trying again");
+            warn!(error = %e, "cannot look after some runtimes; trying again");
         }
         tokio::time::sleep(POLL_EVERY).await;
     }
@@ -68,9 +72,8 @@ async fn operate_once(api: &Api, all: &mut HashMap<String, Managed>) -> Result<(
             if list(&set["spec"]["template"]["spec"]["schedulingGates"]).any(|gate| gate["name"] == GATE) {
                 let managed = before.remove(uid).unwrap_or_else(|| Managed::new(namespace, name, path));
                 gated.push((managed, set));
-            } else if let Some(change) = completion(&set) {
-                info!(namespace, name, "giving the master of an EFCRuntime a directory on its node");
-                outcome = outcome.and(api.merge_lists(&path, &change).await);
+            } else if completion::is_ours(&set) {
+                outcome = outcome.and(completion::complete(api, &set).await);
             }
         }
     }
@@ -83,46 +86,43 @@ async fn operate_once(api: &Api, all: &mut HashMap<String, Managed>) -> Result<(
     outcome
 }
 
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn runtime_of(set: &Value) -> &Value {
+pub(super) fn runtime_of(set: &Value) -> &Value {
     &set["metadata"]["ownerReferences"][0]
 }
 
-/// Returns the patch for an EFCRuntime's StatefulSet. Alibaba's own image has no tag like ours.
-fn completion(set: &Value) -> Option<Value> {
-    let master = &set["spec"]["template"]["spec"]["containers"][0];
-    if runtime_of(set)["kind"] != "EFCRuntime" || !text(&master["image"]).ends_with("-root") {
-        return None;
-    }
-    let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
-    let state = field("STATE", &format!("metadata.annotations['{STATE_ANNOTATION}']"));
-    let mut container = json!({
-        "name": master["name"],
-        "env": [field("POD_NAMESPACE", "metadata.namespace"), field("POD_NAME", "metadata.name"), state],
-        "volumeMounts": [{"name": "state", "mountPath": "/var/lib/efc", "subPathExpr": "$(POD_NAMESPACE)/$(POD_NAME)"}],
-    });
-    if master["resources"]["requests"].is_null() && master["resources"]["limits"].is_null() {
-        container["resources"] = json!({"requests": {"cpu": "250m", "memory": "128Mi"}});
-    }
-    let pod = json!({
-        "schedulingGates": [{"name": GATE}],
-        "priorityClassName": "efc-fluid-master",
-        "containers": [container],
-        "volumes": [{"name": "state", "hostPath": {"path": "/var/lib/efc/fluid", "type": "DirectoryOrCreate"}}],
-    });
-    Some(json!({"spec": {"template": {"spec": pod}}}))
+/// Returns the reference that ends an object together with the workload `set`.
+pub(super) fn owner_reference(set: &Value) -> Value {
+    let metadata = &set["metadata"];
+    json!({"apiVersion": set["apiVersion"], "kind": set["kind"], "name": metadata["name"], "uid": metadata["uid"]})
 }
 
 impl Managed {
     fn new(namespace: &str, name: &str, path: String) -> Managed {
         let group = Group::new(namespace, name, Homes::Annotations(path));
-        Managed { group, settled: Value::Null, budgeted: 0, leaderless_since: None, warned_at: None }
+        Managed {
+            group,
+            settled: Value::Null,
+            budgeted: 0,
+            certified_at: None,
+            leaderless_since: None,
+            warned_at: None,
+        }
     }
 
     async fn reconcile(&mut self, api: &Api, set: &Value) -> Result<()> {
+        let certified = self.certify(api).await;
+        certified.and(self.tend_masters(api, set).await)
+    }
+
+    async fn certify(&mut self, api: &Api) -> Result<()> {
+        if self.certified_at.is_none_or(|at| at.elapsed() > REPEAT_AFTER) {
+            certificates::keep(api, &self.group.namespace).await?;
+            self.certified_at = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    async fn tend_masters(&mut self, api: &Api, set: &Value) -> Result<()> {
         let version = &set["metadata"]["resourceVersion"];
         let replicas = &set["spec"]["replicas"];
         if *version == self.settled && set["status"]["readyReplicas"] == *replicas {
@@ -149,14 +149,12 @@ impl Managed {
         if voters == self.budgeted {
             return Ok(());
         }
-        let metadata = &set["metadata"];
         let namespace = &self.group.namespace;
         let name = &self.group.name;
-        let owner = json!({"apiVersion": set["apiVersion"], "kind": set["kind"], "name": name, "uid": metadata["uid"]});
         let budget = json!({
             "apiVersion": "policy/v1",
             "kind": "PodDisruptionBudget",
-            "metadata": {"name": name, "ownerReferences": [owner]},
+            "metadata": {"name": name, "ownerReferences": [owner_reference(set)]},
             "spec": {"minAvailable": voters.saturating_sub(1), "selector": set["spec"]["selector"]},
         });
         let path = format!("/apis/policy/v1/namespaces/{namespace}/poddisruptionbudgets/{name}");
@@ -193,20 +191,5 @@ impl Managed {
         }
         self.warned_at = outage.map(|_| Instant::now());
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_an_efc_runtime_with_our_image_is_completed() {
-        let set = |kind: &str, image: &str| {
-            let pod = json!({"containers": [{"name": "efc-master", "image": image}]});
-            json!({"metadata": {"ownerReferences": [{"kind": kind}]}, "spec": {"template": {"spec": pod}}})
-        };
-        let cases = [("EFCRuntime", "efc:1-root"), ("EFCRuntime", "efc-master:v1.2"), ("Other", "efc:1-root")];
-        assert_eq!(cases.map(|(kind, image)| completion(&set(kind, image)).is_some()), [true, false, false]);
     }
 }
