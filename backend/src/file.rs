@@ -272,6 +272,7 @@ impl Backend for File {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             is_index: false,
+            hides_modes: false,
             is_gateway: false,
             shared_listing: false,
             path_locators: true,

@@ -32,6 +32,7 @@ pub mod outgoing;
 mod paging;
 pub mod payload;
 pub mod progress;
+pub mod publicity;
 mod retry;
 pub mod tree;
 pub mod upload;
@@ -79,6 +80,8 @@ pub struct Capabilities {
     pub statfs: bool,
     /// Names come from the index of a snapshot, so listing them costs the origin nothing.
     pub is_index: bool,
+    /// Files can have modes that the listings do not show.
+    pub hides_modes: bool,
     /// A response has shown that the origin is an EFC gateway, which caches names.
     pub is_gateway: bool,
 }

@@ -15,7 +15,7 @@ use crate::payload::Payload;
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::error::Reason;
-use efc_common::node::{FileKind, Node, Time};
+use efc_common::node::{FileKind, Node, Time, is_public_mode};
 use efc_common::{Error, Kind, Result};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use rustix::fs::FileType;
@@ -178,6 +178,18 @@ impl Metadata {
         let other = kept.map(|key| (key.into(), String::new())).collect();
         let Metadata { mode, uid, gid, mtime, atime, ctime, .. } = *self;
         Metadata { mode, uid, gid, mtime, atime, ctime, other, ..Metadata::default() }
+    }
+
+    /// Returns whether neither the mode nor an ACL keeps anybody from reading the object.
+    pub fn is_public(&self) -> bool {
+        is_public_mode(self.mode) && !self.other.contains_key(XATTR_KEY)
+    }
+
+    /// Returns whether reading the object needs a right at a key service, which HEAD does not.
+    pub fn needs_key_service(&self) -> bool {
+        self.headers.iter().any(|(name, value)| {
+            name.ends_with("-server-side-encryption") && value.to_ascii_lowercase().contains("kms")
+        })
     }
 
     /// Returns `node` with these attributes applied.

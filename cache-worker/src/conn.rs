@@ -35,6 +35,7 @@ use efc_proto::status::to_fail;
 use efc_sync::Transfer;
 use efc_trust::Peer;
 use futures::StreamExt;
+use futures::future::join_all;
 use parking_lot::Mutex;
 use rules::{WRITERS, rule};
 use std::collections::HashMap;
@@ -363,6 +364,7 @@ impl Conn {
             }
             Message::Manage(m) => service.manage(to, self.slot(m.slot, &m.locator)?.0, m).await,
             Message::Borrow(request) => service.lend(to, request).await,
+            Message::Consent(request) => service.share_consent(to, request).await,
             Message::Put(put) => service.take_over(to, put).await,
             Message::Offer(mut offer) => {
                 let read = offer.segment.take().unwrap_or_default();
@@ -448,25 +450,28 @@ impl Conn {
             let file = self.file(&read)?;
             let file = Arc::new(FileVersion { keep: InsertOptions { prefetched: true, ..file.keep }, ..file });
             let was_fetched = self.server.service.prefetch(&file, read.offset).await?;
-            Ok((was_fetched, self.takes_locations(&read).then_some(file)))
+            Ok((self.server.service.public_id(&file), (was_fetched, self.takes_locations(&read).then_some(file))))
         });
-        let fetched = futures::future::join_all(fetches).await.into_iter().collect::<Result<Vec<_>>>()?;
+        let (public, fetched): (Vec<_>, Vec<_>) = join_all(fetches).await.into_iter().collect::<Result<_>>()?;
+        let public = public.into_iter().flatten().collect();
         let describe = |(was_fetched, file): (bool, Option<Arc<FileVersion>>)| match was_fetched {
             true => file.and_then(|file| self.server.service.unread_location(&file)).unwrap_or_default(),
             false => data::FileLocation { was_cached: true, ..Default::default() },
         };
         let files = fetched.into_iter().map(describe).collect();
-        to.message(data::Data { last: true, files, ..Default::default() }).await
+        to.message(data::Data { last: true, files, public, ..Default::default() }).await
     }
 
     async fn locate(&self, to: &Replier, files: &[data::Read]) -> Result<()> {
+        let mut public = Vec::new();
         let locate = |read| {
             let file = self.file(read)?;
+            public.extend(self.server.service.public_id(&file));
             let location = if self.takes_locations(read) { self.server.service.read_location(&file) } else { None };
             Ok(location.unwrap_or_default())
         };
         let files = files.iter().map(locate).collect::<Result<_>>()?;
-        to.message(data::Data { last: true, files, ..Default::default() }).await
+        to.message(data::Data { last: true, files, public, ..Default::default() }).await
     }
 
     fn file(&self, read: &data::Read) -> Result<FileVersion> {

@@ -10,12 +10,14 @@
 
 use crate::WorkerConfig;
 use crate::catalog::Catalog;
+use crate::consent::Consents;
 use crate::flight::{FetchedSegment, FileVersion, Flight, FlightGuard, Flights, SegmentSource};
 use crate::neighbours::{CopyRead, Neighbours, no_copy};
 use crate::origin::{OriginRead, Origins};
 use crate::spread::LINGER_S;
 use crate::store::{CopyTerms, InsertOptions, Inserted, Store};
 use bytes::Bytes;
+use efc_backend::publicity;
 use efc_common::block::segment_len;
 use efc_common::checksum::GranuleHasher;
 use efc_common::fair::FairShare;
@@ -80,12 +82,15 @@ pub(crate) struct Fetcher {
     pub(crate) catalog: Arc<Mutex<Catalog>>,
     pub(crate) origins: Origins,
     /// A standalone worker has none.
-    pub(crate) neighbours: OnceLock<Arc<Neighbours>>,
+    pub(crate) neighbours: Arc<OnceLock<Arc<Neighbours>>>,
+    pub(crate) consents: Arc<Consents>,
 }
 
 impl Fetcher {
     pub(crate) fn new(store: Arc<Store>, budget: ByteBudget, config: &WorkerConfig, tasks: TaskGroup) -> Arc<Self> {
+        let neighbours = Arc::<OnceLock<_>>::default();
         Arc::new(Fetcher {
+            consents: Consents::new(neighbours.clone(), tasks.clone()),
             flights: Arc::new(Flights::new(store.clone())),
             store,
             lingering: ByteBudget::new(budget.total() / 4),
@@ -99,7 +104,7 @@ impl Fetcher {
             tasks,
             catalog: Arc::default(),
             origins: Origins::new(config.hedge_after),
-            neighbours: OnceLock::new(),
+            neighbours,
         })
     }
 
@@ -131,7 +136,7 @@ impl Fetcher {
         let turn = self.fetch_permits.take(caller, 1).await;
         let share = self.fetch_bytes.take(caller, range.end - range.start).await;
         let hold = Arc::new(self.budget.reserve(range.end - range.start).await);
-        let outcome = flight.file.reader.clone().run(self.stream(flight, hold)).await;
+        let outcome = flight.file.reader.clone().run(publicity::observe(self.stream(flight, hold))).await;
         if let Err(e) = &outcome {
             tracing::debug!(error = %e, source = %flight.file.source.id, "fetch failed");
         }
@@ -162,14 +167,34 @@ impl Fetcher {
         Ok(Upstream::Origin(borrowed.into_iter(), rest.map(|range| self.origins.read(&flight.file, range))))
     }
 
+    /// Records what the first piece of a flight proves, and returns whether the file is public.
+    fn note_first_piece(&self, flight: &Flight) -> bool {
+        let file = &flight.file;
+        let is_public = if flight.origin_range() == flight.range() {
+            self.consents.note_fetch(file);
+            publicity::is_public()
+        } else {
+            self.neighbours.get().is_some_and(|neighbours| neighbours.has_seen_public(file.content))
+        };
+        if is_public {
+            flight.set_public();
+        }
+        is_public
+    }
+
     async fn stream(&self, flight: &Arc<Flight>, hold: Arc<Reservation>) -> Result<()> {
         let file = &flight.file;
         let mut upstream = self.upstream(flight).await?;
-        let keep = InsertOptions { label: self.label(file), ..file.keep };
+        let mut keep = InsertOptions { label: self.label(file), ..file.keep };
         let mut cutter = SegmentSplitter::default();
         let mut index = flight.segments.start;
         let mut inserts = JoinSet::new();
+        let mut has_begun = false;
         while let Some(mut piece) = upstream.next(self.deadline).await? {
+            if !has_begun {
+                has_begun = true;
+                keep.is_public = self.note_first_piece(flight);
+            }
             while !piece.is_empty() {
                 if index == flight.segments.end {
                     return Err(Error::new(Kind::Io, "the origin sent more data than requested"));

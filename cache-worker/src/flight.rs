@@ -89,6 +89,8 @@ struct FlightState {
     awaited: u64,
     /// The number of leading segments that came from another worker.
     borrowed: usize,
+    /// See [`InsertOptions::is_public`].
+    is_public: bool,
     has_ended: bool,
     error: Option<Error>,
 }
@@ -131,6 +133,16 @@ impl Flight {
     /// Returns the position of segment `index` within this flight.
     fn position(&self, index: u32) -> usize {
         (index - self.segments.start) as usize
+    }
+
+    /// Records that everybody may read the file.
+    pub(crate) fn set_public(&self) {
+        self.state.lock().is_public = true;
+    }
+
+    /// See [`InsertOptions::is_public`]. This is known once a segment has arrived.
+    pub(crate) fn is_public(&self) -> bool {
+        self.state.lock().is_public
     }
 
     /// Waits for segment `index`.
@@ -218,6 +230,14 @@ pub(crate) enum SegmentSource {
 }
 
 impl SegmentSource {
+    /// See [`InsertOptions::is_public`].
+    pub(crate) fn is_public(&self) -> bool {
+        match self {
+            SegmentSource::Stored(segment) => segment.is_public(),
+            SegmentSource::InFlight { flight, .. } => flight.is_public(),
+        }
+    }
+
     /// Returns the flight if this request started it.
     pub(crate) fn own_flight(&self) -> Option<&Arc<Flight>> {
         match self {

@@ -18,6 +18,7 @@ mod agent;
 mod catalog;
 pub mod cli;
 mod conn;
+mod consent;
 mod datasets;
 mod fetch;
 mod fetched;

@@ -23,7 +23,7 @@ use efc_common::checksum::crc32c;
 use efc_common::fair::{FairShare, Portion};
 use efc_common::id::SourceId;
 use efc_common::metrics::counter;
-use efc_common::node::Entry;
+use efc_common::node::{Entry, FileKind, Node};
 use efc_common::task::TaskGroup;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
@@ -46,6 +46,10 @@ const BULK_BYTES: usize = 1 << 20;
 /// The listing of a whole directory, encoded and ready to send.
 pub(crate) struct EncodedListing {
     pub(crate) version: u64,
+    /// See [`AttachedSource::identity`].
+    pub(crate) identity: Option<SourceId>,
+    /// The first file that has content.
+    pub(crate) sample: Option<Node>,
     requested_at: Instant,
     /// Whether the listing can serve requests for attributes. This is true if the origin listed all
     /// attributes, or if the walk requested the missing ones separately.
@@ -259,7 +263,8 @@ impl Listings {
             true => self.subtree(&source, &request.dir).await,
             false => self.pages(&source, &request).await,
         };
-        let outcome = pages.map(|pages| Arc::new(EncodedListing { requested_at, ..pages })).map_err(Arc::new);
+        let identity = source.identity;
+        let outcome = pages.map(|pages| Arc::new(EncodedListing { requested_at, identity, ..pages })).map_err(Arc::new);
         self.finish_walk(&Key::new(&source, &request.dir, request.subtree), outcome.as_ref().ok());
         tx.send_replace(Some(outcome));
     }
@@ -433,6 +438,7 @@ struct Encoder {
     part_bytes: usize,
     bytes: usize,
     complete: bool,
+    sample: Option<Node>,
     hash: xxhash_rust::xxh3::Xxh3Default,
 }
 
@@ -455,6 +461,11 @@ impl Encoder {
     }
 
     fn entry(&mut self, e: &Entry) {
+        if self.sample.is_none() && e.node.attr.kind == FileKind::File && e.node.attr.size > 0 {
+            // A slice would keep the whole page alive.
+            let [locator, version] = [&e.node.locator, &e.node.version].map(|bytes| Bytes::copy_from_slice(bytes));
+            self.sample = Some(Node { locator, version, attr: e.node.attr.clone() });
+        }
         let wire = entry_to_wire(e);
         let bytes = wire.encoded_len() + 8;
         self.part_bytes += bytes;
@@ -490,7 +501,8 @@ impl Encoder {
         }
         // On the wire, version 0 means that the client has no listing.
         let version = self.hash.digest().max(1);
-        let Encoder { bulks, bytes, complete, .. } = self;
-        EncodedListing { version, requested_at: Instant::now(), complete, bulks, bytes: bytes + 256 }
+        let Encoder { bulks, bytes, complete, sample, .. } = self;
+        let bytes = bytes + size_of::<EncodedListing>() + 256;
+        EncodedListing { version, identity: None, sample, requested_at: Instant::now(), complete, bulks, bytes }
     }
 }

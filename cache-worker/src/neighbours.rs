@@ -15,7 +15,7 @@ use efc_client::placement;
 use efc_client::ring::RingWatch;
 use efc_client::wire::Identity;
 use efc_common::block::SEGMENT_BYTES;
-use efc_common::id::{RingEpoch, SegmentKey, WorkerId};
+use efc_common::id::{ContentId, RingEpoch, SegmentKey, WorkerId};
 use efc_common::metrics::counter;
 use efc_common::ring::{Member, Ring, RingKey};
 use efc_common::{Error, Kind, Result};
@@ -30,6 +30,8 @@ use std::time::Duration;
 const BORROW_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for a copy, whose lender may be waiting for it too.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The keeper of a consent may wait a second for the worker that is asking the store.
+const CONSENT_TIMEOUT: Duration = Duration::from_secs(2);
 const PUT_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this many misses in a row, a neighbour is asked only for one fetch in [`SAMPLE`]. Data
 /// that is new to the whole pool then costs few requests.
@@ -123,6 +125,22 @@ impl Neighbours {
     /// Returns the workers that share the blocks with this one.
     fn zone_ring(&self) -> Arc<Ring> {
         self.exchange.zone().ring.clone()
+    }
+
+    /// Returns whether a lender has lately said that everybody may read a file.
+    pub(crate) fn has_seen_public(&self, content: ContentId) -> bool {
+        self.exchange.is_public(content)
+    }
+
+    /// Sends `request` to the owner of `key`, and returns whether that knows the consent. Returns
+    /// `None` if this worker is the owner, or has to do without it.
+    pub(crate) async fn consult(&self, key: RingKey, request: data::Consent) -> Option<bool> {
+        let ring = self.ring.current();
+        let owner = placement::first_owner(&ring, key)?;
+        if owner.id == self.id || !self.exchange.is_reachable(owner) {
+            return None;
+        }
+        self.exchange.consent(owner, request, CONSENT_TIMEOUT).await.ok()
     }
 
     /// Returns as many of the first segments of `flight` as former owners have.

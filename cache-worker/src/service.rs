@@ -22,6 +22,7 @@ mod prefetch;
 pub(crate) use prefetch::Prefetches;
 
 use crate::WorkerConfig;
+use crate::consent::Right;
 use crate::fetch::Fetcher;
 use crate::flight::{FetchedSegment, FileVersion, Flight, SegmentSource};
 use crate::handles::Handles;
@@ -119,6 +120,8 @@ pub(crate) struct ReadPlan {
     pieces: Vec<Option<SegmentSource>>,
     cached_only: bool,
     by_location: bool,
+    /// Whether the store is known to let the caller read the file.
+    has_consent: bool,
     /// If nonzero, the reader is sent to a copy. See `Data.spread`.
     spread: u32,
 }
@@ -127,7 +130,7 @@ impl ReadPlan {
     /// Returns whether all segments can be sent immediately, without a disk read, a fetch or a
     /// buffer.
     pub(crate) fn is_sendable(&self) -> bool {
-        self.pieces.iter().all(|p| matches!(p, Some(SegmentSource::Stored(s)) if s.sendable()))
+        self.has_consent && self.pieces.iter().all(|p| matches!(p, Some(SegmentSource::Stored(s)) if s.sendable()))
     }
 
     /// Sets whether the reply may contain shared-memory locations instead of data.
@@ -205,6 +208,7 @@ impl Service {
         let flights = self.fetcher.flights();
         let pieces = indexes.clone().map(|i| flights.stored(&file, i).map(SegmentSource::Stored)).collect();
         Ok(ReadPlan {
+            has_consent: self.fetcher.consents.allows(&file),
             file: Arc::new(file),
             item,
             wide,
@@ -228,6 +232,9 @@ impl Service {
         self.start(&mut w);
         if w.pieces.iter().any(Option::is_none) {
             return Err(Error::new(Kind::NotFound, "not in the cache"));
+        }
+        if !w.has_consent {
+            Box::pin(self.await_consent(&w)).await?;
         }
         if w.spread > 0 && self.can_lend(&w).await {
             return to.message(data::Data { item: w.item, spread: w.spread, last: true, ..Default::default() }).await;
@@ -265,7 +272,9 @@ impl Service {
             let prefetched = is_first_use && std::mem::replace(&mut run.tier, data::Tier::Origin) != data::Tier::Origin;
             let tier = run.tier.into();
             let spent_us = u32::try_from(begun.elapsed().as_micros()).unwrap_or(u32::MAX);
+            let is_public = w.pieces[(at - 1 - w.first) as usize].as_ref().is_some_and(SegmentSource::is_public);
             let head = data::Data {
+                public: Vec::from_iter(is_public.then(|| w.file.content.short())),
                 item: w.item,
                 offset,
                 sums,
@@ -286,6 +295,28 @@ impl Service {
             to.send(&head.into(), run.parts, bulk, run.holds).await?;
         }
         Ok(())
+    }
+
+    /// Waits until the store has let the caller read. A fetch with its own keys shows that for free.
+    async fn await_consent(&self, w: &ReadPlan) -> Result<()> {
+        let is_own = |file: &FileVersion| file.source.identity == w.file.source.identity;
+        let own_fetch = (w.first..).zip(&w.pieces).find_map(|(index, piece)| match piece {
+            Some(SegmentSource::InFlight { flight, .. }) if is_own(&flight.file) => Some((flight, index)),
+            _ => None,
+        });
+        // A copy that has failed says nothing of the store.
+        if let Some((flight, index)) = own_fetch
+            && let Err(e) = flight.ready(index).await
+            && !flight.file.is_relayed
+        {
+            return Err(e);
+        }
+        self.fetcher.consents.confirm(&w.file).await
+    }
+
+    /// Returns the short id of `file` if it is known to be public.
+    pub(crate) fn public_id(&self, file: &FileVersion) -> Option<u64> {
+        self.store.peek(&file.key(0)).filter(Segment::is_public).map(|_| file.content.short())
     }
 
     /// Adds segment `index` to the frame, or returns `false` if it must go in the next frame. Waits
@@ -436,7 +467,15 @@ impl Service {
             self.listings.invalidate(&source, &request.dir, request.below);
             return to.message(data::Listing { last: true, ..Default::default() }).await;
         }
-        let (listing, origin) = self.listings.get(source, &request).await?;
+        let (listing, origin) = self.listings.get(source.clone(), &request).await?;
+        let right = if request.subtree { Right::ListSubtree } else { Right::List };
+        if listing.identity == source.identity {
+            self.fetcher.consents.note_listing(&source, right, &request.dir);
+        } else {
+            let sample =
+                listing.sample.clone().map(|n| FileVersion::new(source.clone(), n.locator, n.version, n.attr.size));
+            self.fetcher.consents.confirm_listing(&source, (right, &request.dir), sample).await?;
+        }
         let mut head = listing.head();
         head.origin = origin;
         if request.known == listing.version && request.known != 0 {

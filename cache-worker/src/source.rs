@@ -22,7 +22,7 @@ use efc_trust::Peer;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use tokio::sync::OnceCell;
 
 /// The source option that names the certificates of a store's authority.
@@ -45,6 +45,8 @@ pub(crate) struct AttachedSource {
     pub(crate) store: SourceId,
     /// The same for all sources that may have each other's listings. See [`audience_of`].
     pub(crate) audience: SourceId,
+    /// Who needs the store's [`crate::consent`]. On a NAS, each mount asks for its users instead.
+    pub(crate) identity: Option<SourceId>,
     /// See [`SourceSpec::caller`].
     pub(crate) caller: CallerId,
     pub(crate) spec: SourceSpec,
@@ -152,6 +154,7 @@ impl Sources {
             id,
             store: spec.id(),
             audience: audience_of(&spec, keys.as_ref()),
+            identity: backend.capabilities().shared_listing.then(|| identity_of(&spec, keys.as_ref())),
             caller: spec.caller(),
             spec,
             backend,
@@ -170,7 +173,8 @@ impl Sources {
 ///
 /// Two keys can see different things under one URL: each may be limited to a prefix, or have its
 /// own bucket of that name. Each therefore lists for itself. Temporary keys differ for each host of
-/// one job, so they list together on the clouds, where a name means one bucket.
+/// one job, so they list together on the clouds, where a name means one bucket. Each of them still
+/// needs a [`crate::consent`].
 fn audience_of(spec: &SourceSpec, keys: Option<&StaticKeys>) -> SourceId {
     let scope = spec.cache_id();
     let is_role = matches!(spec.secret, SecretRef::Role(_) | SecretRef::Oidc);
@@ -181,6 +185,20 @@ fn audience_of(spec: &SourceSpec, keys: Option<&StaticKeys>) -> SourceId {
         }
         None if !is_role => SourceId::of(&[&scope.0, spec.secret.to_string().as_bytes()]),
         _ => scope,
+    }
+}
+
+/// Returns a hash of the credentials with which a source is read.
+fn identity_of(spec: &SourceSpec, keys: Option<&StaticKeys>) -> SourceId {
+    // A role or a file of keys can be another one on each host.
+    static THIS_WORKER: LazyLock<[u8; 16]> = LazyLock::new(rand::random);
+    let scope = spec.cache_id();
+    match keys {
+        Some(StaticKeys { id, secret, token, .. }) => {
+            SourceId::of(&[&scope.0, id.as_bytes(), secret.expose().as_bytes(), token.expose().as_bytes()])
+        }
+        None if spec.needs_keys() => SourceId::of(&[&scope.0, spec.secret.to_string().as_bytes(), &*THIS_WORKER]),
+        None => scope,
     }
 }
 

@@ -54,6 +54,7 @@ use efc_common::id::{ContentId, SourceId, WorkerId};
 use efc_common::metrics::counter;
 use efc_common::node::Node;
 use efc_common::policy::CachePolicy;
+use efc_common::recent::Recent;
 use efc_common::ring::{Member, RingKey};
 use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
@@ -64,6 +65,7 @@ use efc_proto::data;
 use efc_proto::frame::{Frame, Message};
 use futures::future::join_all;
 use locations::LocationCache;
+use parking_lot::Mutex;
 use pool::{KeyedSource, Pool};
 use prost::Message as _;
 use std::ops::Range;
@@ -74,6 +76,8 @@ use tokio::sync::Semaphore;
 
 /// The maximum size of a directory listing from a worker.
 const LISTING_BYTES_MAX: usize = 1 << 30;
+/// More files than a mount prefetches before it reads them.
+const PUBLIC_GENERATION: usize = 50_000;
 
 /// Identifies one version of a file for reads from a worker or the origin.
 #[derive(Debug, Clone)]
@@ -223,6 +227,8 @@ struct PeersState {
     offers: Semaphore,
     replicas: Semaphore,
     locations: Arc<LocationCache>,
+    /// The short ids of the files that workers have lately called public.
+    public: Mutex<Recent<u64, ()>>,
     /// Starts the task that reports shared-memory reads to the workers.
     start_reporter: Once,
     tasks: TaskGroup,
@@ -279,6 +285,16 @@ impl Peers {
     /// finish with the old values.
     pub fn replace_source(&self, source: SourceSpec, keys: Option<StaticKeys>) {
         self.inner.pool.replace_source(source, keys);
+    }
+
+    /// Returns whether a recent reply has shown that the stored mode of a file lets everybody read.
+    pub fn is_public(&self, content: ContentId) -> bool {
+        self.inner.is_public(content)
+    }
+
+    /// Records the same for a file that this client has written, so that its offers say so.
+    pub fn set_public(&self, content: ContentId) {
+        self.inner.public.lock().insert(content.short(), ());
     }
 
     /// Returns the capacity of the zone's workers in bytes.
@@ -452,12 +468,17 @@ impl PeersState {
             offers: Semaphore::new(write::BYTES_IN_FLIGHT),
             replicas: Semaphore::new(write::BYTES_IN_FLIGHT),
             locations: Arc::new(LocationCache::new(options.location_bytes)),
+            public: Mutex::new(Recent::new(PUBLIC_GENERATION)),
             start_reporter: Once::new(),
             zone: ZoneWatch::new(ring.clone(), options.zone.clone(), options.host.clone()),
             ring,
             options,
             tasks,
         })
+    }
+
+    fn is_public(&self, content: ContentId) -> bool {
+        self.public.lock().get(&content.short()).is_some()
     }
 
     /// Returns the cache of locations, after making sure that reads from it will be reported.

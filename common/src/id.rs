@@ -113,6 +113,11 @@ impl ContentId {
         };
         ContentId::of(&[&source.0, locator, version, &size.to_le_bytes()])
     }
+
+    /// Returns the first half of the id.
+    pub fn short(self) -> u64 {
+        u128::from_le_bytes(self.0) as u64
+    }
 }
 
 /// The cache key of a segment, which is 256 KiB of one version of a file. The last segment of a

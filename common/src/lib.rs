@@ -38,6 +38,7 @@ pub mod passwd;
 pub mod policy;
 pub mod printable;
 pub mod read_list;
+pub mod recent;
 pub mod ring;
 pub mod snapshot;
 pub mod source;

@@ -111,6 +111,7 @@ pub const TABLE: &[Metric] = &[
         "tier",
         "bytes read by the client, by tier: client, local_worker, remote_worker, origin",
     ),
+    m("efc_consent_requests_total", Series::Counter, "", "checks at a store whether a key may have cached data"),
     m("efc_hedges_total", Series::Counter, "against,outcome", "hedges `sent` and `won` against a `worker` or `origin`"),
     m(
         "efc_mirror_reads_total",

@@ -101,7 +101,17 @@ pub struct Attr {
     pub has_xattrs: bool,
 }
 
+/// Returns whether a stored mode, or the lack of one, lets everybody read.
+pub fn is_public_mode(mode: Option<u32>) -> bool {
+    mode.is_none_or(|mode| mode & 0o444 == 0o444)
+}
+
 impl Attr {
+    /// Returns whether an object is known to have neither a mode nor an ACL that keeps a reader out.
+    pub fn is_public(&self) -> bool {
+        is_public_mode(self.mode) && !self.has_xattrs && !self.partial
+    }
+
     /// Returns the attributes of a file in an object store.
     pub fn object(size: u64, mtime: Time) -> Self {
         Attr {

@@ -183,13 +183,13 @@ def runtime_state():
 
 
 def check_strangers(master, worker, source):
-    """Checks that a pod of another namespace can neither read a runtime nor administer it, even with that namespace's certificate."""
+    """Checks that a pod of another namespace can neither read a runtime nor administer it, even with a certificate of its own."""
     address = get("pod", master)["status"]["podIP"]
-    for trust in "--insecure", "--pki=/pki":
-        for command in "status", "cache evict --all", f"workers drain {worker}", f"cache stat {source}":
-            line = f"efc {command} --master {address}:7480 {trust} 2>&1; echo status $?"
-            said = run("kubectl", "-n", "other", "exec", "stranger", "--", "sh", "-c", line)
-            assert "status 0" not in said and "certificate" in said, said
+    commands = ["status", "cache evict --all", f"workers drain {worker}", f"cache stat {source}"]
+    lines = [f"efc {command} --master {address}:7480 {trust}" for trust in ["--insecure", "--pki=/pki"] for command in commands]
+    script = "".join(f'echo "$({line} 2>&1; echo status $?)" & ' for line in lines) + "wait"
+    said = run("kubectl", "-n", "other", "exec", "stranger", "--", "sh", "-c", script)
+    assert len(re.findall("^efc: .*(certificate|--insecure).*\nstatus [1-9]", said, re.MULTILINE)) == len(lines), said
 
 
 def refused(word, *arguments):

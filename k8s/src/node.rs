@@ -158,9 +158,7 @@ impl Publication<'_> {
         let target = self.target;
         let (mut volume, credential) = self.volume()?;
         if self.pod.has_inline_volume() {
-            if credential.is_none() {
-                volume.check_keyless(&self.node.inline_sources)?;
-            }
+            Handle::current().block_on(volume.check_identified(credential.is_some(), &self.node.inline_sources))?;
             Handle::current().block_on(access::check_pod(&volume, self.pod))?;
         }
         if let Some(credential) = &credential {

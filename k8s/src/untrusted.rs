@@ -6,10 +6,13 @@
 //! only within its namespace.
 
 use efc_backend::object::signing_keys_from_env;
-use efc_common::Result;
-use efc_common::source::{CACHE_SCOPE, SecretRef, SourceKind, SourceSpec, StaticKeys, dataset_of, kind_of};
+use efc_common::source::{self, CACHE_SCOPE, SecretRef, SourceKind, SourceSpec, StaticKeys, dataset_of, kind_of};
+use efc_common::{Error, Kind, Result};
 use std::collections::BTreeMap;
 use std::path::{Component, Path};
+use std::time::Duration;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The options that name files on the node, or the masters, which decide what the node mounts.
 /// Others let the kernel parse what the author has chosen, or open another team's cache.
@@ -80,6 +83,33 @@ fn place<'a>(url: &str, options: impl IntoIterator<Item = (&'a str, &'a str)>) -
         options.insert("region".into(), "us-east-1".into());
     }
     SourceSpec::parse(url, options, SecretRef::Anonymous)
+}
+
+/// Returns whether a store at an endpoint of the author's choice serves a key that nobody has
+/// issued. Such a store knows only the node's address, whatever key the volume brings.
+///
+/// # Errors
+/// Fails if the store does not answer.
+pub(crate) async fn takes_any_key<'a>(
+    url: &str,
+    options: impl IntoIterator<Item = (&'a str, &'a str)>,
+) -> Result<bool> {
+    let is_of_source = |name: &str| source::OPTIONS.iter().any(|option| option.name == name) && name != "secret";
+    let chosen = options.into_iter().filter(|(name, _)| is_of_source(name));
+    let options = BTreeMap::from_iter(chosen.map(|(name, value)| (name.to_string(), value.to_string())));
+    if !options.contains_key("endpoint") {
+        return Ok(false);
+    }
+    let spec = SourceSpec::parse(url, options, SecretRef::Keys)?;
+    // Azure's keys are in Base64.
+    let keys = StaticKeys::parse("efcprobe:bm9ib2R5IGhhcyB0aGlzIGtleQ==");
+    let ask = async { efc_backend::connect(&spec, keys.as_ref()).await?.root().await };
+    let late = |_| Error::new(Kind::Unavailable, "the store does not answer").with("source", url);
+    match tokio::time::timeout(PROBE_TIMEOUT, ask).await.map_err(late)? {
+        Ok(_) => Ok(true),
+        Err(e) if matches!(e.kind(), Kind::Unavailable | Kind::Timeout) => Err(e),
+        Err(_) => Ok(false),
+    }
 }
 
 /// Returns the keys for a volume that brings none. Its author chooses the server, so these are only

@@ -118,20 +118,28 @@ impl VolumeSpec {
         Err(Error::new(Kind::PermissionDenied, text))
     }
 
-    /// Checks an inline volume that has no key of any kind against the sources that are `open`.
+    /// Checks that an inline volume's store knows it by its key, or is among those that are `open`.
     ///
     /// # Errors
     /// Returns [`Kind::PermissionDenied`] if it would reach its store only as the node.
-    pub(crate) fn check_keyless(&self, open: &[OpenSource]) -> Result<()> {
+    pub(crate) async fn check_identified(&self, has_key: bool, open: &[OpenSource]) -> Result<()> {
         let options = options::split(&self.options);
         let options = || options.iter().map(|(name, value)| (name.as_str(), value.as_deref().unwrap_or_default()));
         if self.dataset().is_some() || self.by_sidecar || open.iter().any(|open| open.admits(&self.source, options())) {
             return Ok(());
         }
-        let with_key = if self.takes_key() { "name a Secret with a key in its nodePublishSecretRef, " } else { "" };
+        let is_anonymous = options().any(|option| option == ("secret", "anonymous"));
+        let problem = match has_key && self.takes_key() && !is_anonymous {
+            true if !untrusted::takes_any_key(&self.source, options()).await? => return Ok(()),
+            true => ", whose store checks no keys; ",
+            false if self.takes_key() => " without a key; name a Secret with a key in its nodePublishSecretRef, ",
+            false => " without a key; ",
+        };
         let cure = "use a PersistentVolume, or have an administrator add it to the chart's `inlineSources`";
-        let text = format!("an inline volume may not mount {} without a key; {with_key}{cure}", self.source);
-        Err(Error::new(Kind::PermissionDenied, text))
+        Err(Error::new(
+            Kind::PermissionDenied,
+            format!("an inline volume may not mount {}{problem}{cure}", self.source),
+        ))
     }
 
     /// Keeps the cached data of an inline volume to its `namespace`. A dataset needs no scope,

@@ -17,6 +17,7 @@ pub(crate) fn status_reply(node: &RaftNode) -> StatusReply {
         applied: view.applied,
         snapshot: view.snapshot,
         http: String::new(),
+        local_ticket: String::new(),
         masters: view.masters,
         ring_epoch: s.epoch().0,
         workers: s.workers().filter(|w| w.in_ring()).count() as u64,

@@ -94,6 +94,7 @@ messages! {
     20 Replicate: "Changes the files that a worker holds until the store has them.";
     21 Scan: "Requests one page of a listing from the origin.";
     22 Transfer: "Copies a file from one origin to another.";
+    23 Consent: "Asks or tells whether the store has let an identity read a directory.";
 }
 
 /// A complete frame, including its payload.

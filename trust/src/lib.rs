@@ -3,7 +3,7 @@
 //! Unless `--insecure` is set, connections between hosts use TLS 1.3. Both sides present a
 //! certificate from the cluster's own authority (CA). That holds for the loopback too.
 //! Only a worker's Unix socket needs none. A cluster without certificates stays on one host, where
-//! it trusts root and its own user, and lets other users monitor.
+//! it trusts only root and its own user.
 //!
 //! - [`role`] defines what a certificate permits its holder to do.
 //! - [`files`] loads this process's certificate, and reloads it when it is replaced.

@@ -122,7 +122,7 @@ pub enum Standing {
     /// on its host. Without certificates, it is root or the server's user, or the cluster is
     /// insecure.
     Trusted,
-    /// The peer is any other user of a host without certificates. It may only monitor.
+    /// The peer is any other user of a host without certificates. It may only read metrics without names.
     LocalUser,
     /// The peer presented a valid certificate with this role.
     Certified(Role),
@@ -226,9 +226,8 @@ impl Peer {
     pub fn is_one_of(&self, roles: &[Role]) -> bool {
         match self.standing {
             Standing::Trusted => true,
-            Standing::LocalUser => roles.contains(&Role::ReadOnly),
             Standing::Certified(role) => roles.contains(&role),
-            Standing::Unauthenticated | Standing::Token(_) | Standing::Revoked => false,
+            Standing::LocalUser | Standing::Unauthenticated | Standing::Token(_) | Standing::Revoked => false,
         }
     }
 

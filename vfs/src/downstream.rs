@@ -231,6 +231,11 @@ pub trait Downstream: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether `thread` is known to wait inside a call that gets an extended attribute.
+    async fn is_getting_xattr(&self, _thread: u32) -> bool {
+        false
+    }
+
     /// Returns how `thread` has requested the lock for which it waits, or `None` if that is
     /// unknown.
     async fn locking(&self, _thread: u32) -> Option<Locking> {

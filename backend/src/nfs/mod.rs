@@ -212,6 +212,7 @@ impl Backend for Nfs {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             is_index: false,
+            hides_modes: false,
             is_gateway: false,
             shared_listing: false,
             path_locators: false,

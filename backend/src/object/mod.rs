@@ -161,7 +161,8 @@ impl Backend for ObjectBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let keys = Capabilities { shared_listing: true, path_locators: true, ..Capabilities::default() };
+        let keys =
+            Capabilities { shared_listing: true, path_locators: true, hides_modes: true, ..Capabilities::default() };
         Capabilities { xattr: true, acl: true, is_gateway: self.client.is_gateway.load(Relaxed), ..keys }
     }
 
@@ -284,7 +285,9 @@ impl Backend for ObjectBackend {
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
-        Ok(self.get_range(locator, version, range).await?.1)
+        let (headers, body) = self.get_range(locator, version, range).await?;
+        crate::publicity::report(|| metadata::read(self.client.dialect, &headers).is_public());
+        Ok(body)
     }
 
     async fn read_with_attributes(&self, file: &Node) -> Result<Option<(Node, Vec<Bytes>)>> {

@@ -2,9 +2,9 @@
 //!
 //! The match in [`rule`] has no wildcard, so a new message does not compile without a row.
 //!
-//! Clients share one cache. Each may read, pin and evict whatever is cached from a source that it
-//! has attached, and [`crate::grant`] decides whose keys fill it. Only tenants, and callers who
-//! borrow the worker's keys, are confined to a directory tree.
+//! Clients share one cache. Each may pin and evict whatever is cached from a source that it has
+//! attached, and read what has the store's [`crate::consent`]. [`crate::grant`] decides whose keys
+//! fill it. Only tenants, and callers who borrow the worker's keys, are confined to a tree.
 
 use super::{Conn, GrantedSource};
 use crate::grant::is_own_user;
@@ -56,7 +56,7 @@ pub(super) fn rule(message: &Message) -> Option<(&'static [Role], Owns<'_>)> {
         Message::Offer(offer) => (WRITERS, Owns::Upload(offer)),
         Message::Replicate(_) => (WRITERS, Owns::ReplicaSet),
         // They name data by its hash, which no grant confines.
-        Message::Borrow(_) | Message::Put(_) => (&[Worker], Owns::Nothing),
+        Message::Borrow(_) | Message::Put(_) | Message::Consent(_) => (&[Worker], Owns::Nothing),
         Message::Touched(_) => (READERS, Owns::Host),
         Message::Resize(_) => (&[Admin], Owns::Host),
         Message::EvictAll(_) => (&[Admin], Owns::Nothing),

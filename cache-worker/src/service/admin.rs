@@ -15,7 +15,7 @@ impl Service {
         let file = file_version(source, &m.locator, &m.version, m.size)?;
         let action = m.action();
         match action {
-            Action::Open => return self.open_backing(to, file.content, file.size).await,
+            Action::Open => return self.open_backing(to, &file).await,
             Action::Assemble => self.assemble_now(file.content, file.size).await?,
             _ => {}
         }

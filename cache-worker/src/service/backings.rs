@@ -4,6 +4,7 @@
 //! *wanted*. It is assembled once this worker has all of its segments and their readers pause.
 
 use super::{Service, wire_tier};
+use crate::flight::FileVersion;
 use crate::reply::Replier;
 use crate::socket::PayloadPart;
 use crate::store::{Store, blocking};
@@ -74,9 +75,13 @@ impl Service {
     }
 
     /// Replies with the descriptor of a backing file, or notes that it is wanted.
-    pub(super) async fn open_backing(&self, to: &Replier, content: ContentId, size: u64) -> Result<()> {
+    pub(super) async fn open_backing(&self, to: &Replier, file: &FileVersion) -> Result<()> {
+        let FileVersion { content, size, .. } = *file;
         let store = self.store.clone();
         let opened = self.on_tier(move || store.open_backing(content, size)).await?;
+        if opened.is_some() {
+            self.fetcher.consents.confirm(file).await?;
+        }
         let backing = if opened.is_some() { Backing::Ready } else { self.backing_state(content, size) };
         if matches!(backing, Backing::Incomplete | Backing::Pending) {
             let mut all = self.backings.wanted.lock();

@@ -53,10 +53,16 @@ impl Service {
     /// Sends a segment from the store or from the flight with this id. Returns whether it was
     /// there.
     async fn lend_one(&self, to: &Replier, key: SegmentKey, flight: u64, last: bool) -> Result<bool> {
-        let found = match self.fetcher.flights().find(&key, flight) {
+        let flight = self.fetcher.flights().find(&key, flight);
+        let found = match &flight {
             Some(flight) => flight.ready(key.index).await.and_then(|()| flight.get(key.index)).ok(),
             None => self.store.peek(&key).map(FetchedSegment::Stored),
         };
+        let is_public = match &found {
+            Some(FetchedSegment::Stored(segment)) => segment.is_public(),
+            _ => flight.is_some_and(|flight| flight.is_public()),
+        };
+        let public = Vec::from_iter(is_public.then(|| key.content.short()));
         // The budget for data in flight may be held by fetches that wait for the borrower.
         let mut parts = Vec::new();
         let mut holds = vec![Arc::new(to.window().reserve(SEGMENT_BYTES.into()).await)];
@@ -83,8 +89,14 @@ impl Service {
             None => return Ok(false),
         };
         let offset = u64::from(key.index) * u64::from(SEGMENT_BYTES);
-        let head = data::Data { offset, sums, tier: tier.into(), last, ..Default::default() };
+        let head = data::Data { offset, sums, tier: tier.into(), last, public, ..Default::default() };
         to.send(&head.into(), parts, len as usize, holds).await.map(|()| true)
+    }
+
+    /// Takes a consent from another worker, or tells it of one.
+    pub(crate) async fn share_consent(&self, to: &Replier, request: data::Consent) -> Result<()> {
+        let has_consent = self.fetcher.consents.answer(content_id(&request.token)?, request.is_given).await;
+        to.message(data::Data { last: true, has_consent, ..Default::default() }).await
     }
 
     /// Stores a segment that another worker hands over.

@@ -128,7 +128,7 @@ impl Service {
         offer: Offer,
         is_trusted: bool,
     ) -> Result<()> {
-        let Offer { data, sums, secret, parts, .. } = offer;
+        let Offer { data, sums, secret, parts, is_public, .. } = offer;
         let index = segment_of(offset);
         if data.is_empty() || segment_range(file.size, index) != (offset..offset.saturating_add(data.len() as u64)) {
             return Err(Error::new(Kind::Invalid, "an offer must be one whole segment of the file"));
@@ -140,8 +140,8 @@ impl Service {
         let ttl_ms = file.keep.ttl.map_or(0, |ttl| ttl.as_millis() as u64);
         let content = file.content.0.to_vec().into();
         let dataset = Some(file.keep.dataset);
-        let segment =
-            Put { content, index, data, sums, pinned: false, ttl_ms, dataset, label: self.fetcher.label(&file) };
+        let label = self.fetcher.label(&file);
+        let segment = Put { content, index, data, sums, pinned: false, ttl_ms, dataset, label, is_public };
         // Azure gives every write an ETag of its own, so no other upload shares the version.
         if is_trusted || file.source.spec.kind == SourceKind::Azure {
             return self.place(&file, segment).await;

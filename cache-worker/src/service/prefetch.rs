@@ -173,7 +173,8 @@ impl Service {
 
     fn locations(&self, file: &FileVersion) -> Option<Vec<Location>> {
         let locate = |index| self.store.location(&file.key(index));
-        (file.size <= PREFETCH_FILE_BYTES_MAX).then(|| segments(0..file.size).map(locate).collect())?
+        let may_locate = file.size <= PREFETCH_FILE_BYTES_MAX && self.fetcher.consents.allows(file);
+        may_locate.then(|| segments(0..file.size).map(locate).collect())?
     }
 
     /// Adds `bytes` to the running prefetches, and returns their sum. A full tier takes only a few

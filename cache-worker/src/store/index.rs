@@ -33,6 +33,7 @@ const FLAG_PINNED: u8 = 1;
 const FLAG_ENCRYPTED: u8 = 2;
 const FLAG_COPY: u8 = 4;
 const FLAG_BACKED: u8 = 8;
+const FLAG_PUBLIC: u8 = 16;
 /// The offset of a record's own checksum.
 const CRC_AT: usize = RECORD_BYTES - 4;
 /// The number of records per read during recovery.
@@ -49,6 +50,8 @@ pub(super) struct IndexRecord {
     pub(super) is_copy: bool,
     /// Whether the data is in a backing file instead of the slot.
     pub(super) is_backed: bool,
+    /// See [`super::InsertOptions::is_public`].
+    pub(super) is_public: bool,
     /// Increases with every insert into the slab. It orders entries by age and identifies the newer
     /// of two records with the same key.
     pub(super) generation: u64,
@@ -204,7 +207,7 @@ fn encode(r: &IndexRecord, slot: u32) -> [u8; RECORD_BYTES] {
     let mut b = [0; RECORD_BYTES];
     b[0] = STATE_LIVE;
     b[1] = (FLAG_PINNED * r.pinned as u8) | (FLAG_ENCRYPTED * r.encrypted as u8) | (FLAG_COPY * r.is_copy as u8);
-    b[1] |= FLAG_BACKED * r.is_backed as u8;
+    b[1] |= (FLAG_BACKED * r.is_backed as u8) | (FLAG_PUBLIC * r.is_public as u8);
     b[4..8].copy_from_slice(&r.len.to_le_bytes());
     b[8..24].copy_from_slice(&r.key.content.0);
     b[24..28].copy_from_slice(&r.key.index.to_le_bytes());
@@ -246,6 +249,7 @@ fn decode(b: &[u8], slot: u32) -> Option<std::result::Result<IndexRecord, ()>> {
         encrypted: b[1] & FLAG_ENCRYPTED != 0,
         is_copy: b[1] & FLAG_COPY != 0,
         is_backed: b[1] & FLAG_BACKED != 0,
+        is_public: b[1] & FLAG_PUBLIC != 0,
         generation: u64_at(32),
         expires_ms: u64_at(40),
         secret: u32_at(112),
@@ -263,6 +267,7 @@ mod tests {
         #[test]
         fn records_round_trip_and_any_flipped_bit_is_found(
             content: [u8; 16], index: u32, len in 1u32..=SEGMENT_BYTES, pinned: bool, encrypted: bool, generation: u64,
+            is_public: bool,
             expires_ms: u64, secret: u32, label: u64, seed: u32, slot in 0u32..1 << 20, bit in 0usize..RECORD_BYTES * 8
         ) {
             let mut sums = [0; GRANULES_PER_SEGMENT];
@@ -272,7 +277,7 @@ mod tests {
             let key = SegmentKey { content: ContentId(content), index };
             let is_copy = seed % 2 == 0;
             let is_backed = seed % 3 == 0;
-            let r = IndexRecord { key, len, pinned, encrypted, is_copy, is_backed, generation, expires_ms, secret, label, sums };
+            let r = IndexRecord { key, len, pinned, encrypted, is_copy, is_backed, is_public, generation, expires_ms, secret, label, sums };
             let mut raw = encode(&r, slot);
             prop_assert_eq!(decode(&raw, slot), Some(Ok(r)));
             prop_assert_eq!(decode(&raw, slot + 1), Some(Err(())), "a record in the wrong slot must be rejected");

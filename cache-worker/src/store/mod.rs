@@ -122,6 +122,8 @@ pub struct InsertOptions {
     pub dataset: u64,
     /// Identifies the segments that [`Store::remove_labelled`] removes together, or is 0.
     pub label: u64,
+    /// Whether the object's stored mode is known to let everybody read it.
+    pub is_public: bool,
     /// Whether a warm-up asked for the segment, so that the eviction policy must admit it.
     pub warmed: bool,
     /// Whether no reader has asked for the segment yet.
@@ -472,6 +474,7 @@ impl Store {
             expires_ms,
             secret,
             label: options.label,
+            is_public: options.is_public,
             warmed: options.warmed,
             prefetched: options.prefetched,
             hits: 0,

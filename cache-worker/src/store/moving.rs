@@ -84,6 +84,7 @@ impl Store {
             ttl_ms: if entry.expires_ms == 0 { 0 } else { left_ms },
             dataset: t.secrets.as_ref().and_then(|secrets| secrets.dataset_of(entry.secret)),
             label: entry.label,
+            is_public: entry.is_public,
         })
     }
 
@@ -102,7 +103,8 @@ impl Store {
         }
         let ttl = (put.ttl_ms > 0).then(|| Duration::from_millis(put.ttl_ms));
         let dataset = put.dataset.unwrap_or(0);
-        let options = InsertOptions { pinned: put.pinned, ttl, dataset, label: put.label, ..Default::default() };
+        let Put { pinned, label, is_public, .. } = put;
+        let options = InsertOptions { pinned, ttl, dataset, label, is_public, ..Default::default() };
         match self.insert(key, &[put.data], &put.sums, options) {
             Inserted::Stored(_) => Ok(()),
             Inserted::Bypassed(why) => Err(Error::new(Kind::NoSpace, "not cached").with("reason", why.label())),

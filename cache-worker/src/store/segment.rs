@@ -128,6 +128,8 @@ pub(super) struct SlabEntry {
     pub(super) secret: u32,
     /// See [`super::InsertOptions::label`].
     pub(super) label: u64,
+    /// See [`super::InsertOptions::is_public`].
+    pub(super) is_public: bool,
     sums: [u32; GRANULES_PER_SEGMENT],
     pub(super) pinned: AtomicBool,
     /// The [`CopyTerms`] of a copy, or 0. Only modified while the slab's state is locked.
@@ -163,6 +165,7 @@ impl SlabEntry {
             expires_ms: r.expires_ms,
             secret: r.secret,
             label: r.label,
+            is_public: r.is_public,
             sums: r.sums,
             pinned: AtomicBool::new(r.pinned),
             copy: AtomicU32::new(copy.map_or(0, |terms| terms.0.get())),
@@ -222,6 +225,11 @@ pub struct Segment {
 }
 
 impl Segment {
+    /// See [`super::InsertOptions::is_public`].
+    pub fn is_public(&self) -> bool {
+        self.entry.is_public
+    }
+
     /// Returns the segment's cache key.
     pub fn key(&self) -> SegmentKey {
         self.entry.key

@@ -364,6 +364,7 @@ fn table_uses_at_most_340_bytes_per_segment() {
             encrypted: false,
             is_copy: false,
             is_backed: false,
+            is_public: false,
             secret: 0,
             label: 0,
             generation: n as u64,

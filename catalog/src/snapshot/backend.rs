@@ -67,9 +67,9 @@ impl Backend for SnapshotBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let Capabilities { checks_users, posix_attr, .. } = self.origin.capabilities();
+        let Capabilities { checks_users, posix_attr, hides_modes, .. } = self.origin.capabilities();
         let own = Capabilities { is_index: true, symlinks: true, statfs: true, ..Capabilities::default() };
-        Capabilities { checks_users, posix_attr, ..own }
+        Capabilities { checks_users, posix_attr, hides_modes, ..own }
     }
 
     async fn root(&self) -> Result<Node> {

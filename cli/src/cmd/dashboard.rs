@@ -27,8 +27,8 @@ const ALERTS_SHOWN: usize = 5;
 
 /// Arguments of `efc dashboard`.
 #[derive(Debug, Args)]
-#[command(after_help = "With --pki, the link signs you in for 12 hours with the role of that certificate. Do not \
-        share it.\n\nExamples:\n  efc dashboard /mnt\n  efc dashboard --master m1:7480 --pki admin")]
+#[command(after_help = "With --pki, the link signs you in for 12 hours with the role of that certificate. So it \
+        does under sudo in a cluster without certificates. Do not share it.\n\nExamples:\n  efc dashboard /mnt\n  efc dashboard --master m1:7480 --pki admin")]
 pub(crate) struct DashboardArgs {
     /// Show the cluster of this mount, instead of using --master
     #[arg(value_parser = path_of_mount())]
@@ -110,6 +110,9 @@ pub(crate) async fn open(context: &Context, args: DashboardArgs) -> Result<()> {
     };
     if let Some(dir) = pki {
         url = format!("{url}/login#{}", Certificate::read(dir)?.ticket(TICKET_VALIDITY)?);
+    } else if std::env::var_os("SUDO_UID").is_some() && !master.trust().is_insecure() {
+        // The browser is not root's.
+        url = format!("{url}/login#{}", master.status().await?.local_ticket);
     } else if context.is_interactive()
         && ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some())
     {

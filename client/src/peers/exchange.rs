@@ -10,10 +10,11 @@ use crate::zone::Zone;
 use bytes::Bytes;
 use efc_common::block::{SEGMENT_BYTES, segment_range};
 use efc_common::checksum;
+use efc_common::id::ContentId;
 use efc_common::ring::Member;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
-use efc_proto::frame::Message;
+use efc_proto::frame::{Frame, Message};
 use efc_proto::status::from_fail;
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,9 +90,27 @@ impl Exchange {
     /// # Errors
     /// Returns [`Kind::NoSpace`] if the worker does not store a segment. Also fails after `limit`.
     pub async fn tell(&self, member: &Member, message: Message, limit: Duration) -> Result<()> {
+        self.request(member, message, limit).await.map(drop)
+    }
+
+    /// Sends a `Consent`, and returns whether `member` knows of it.
+    ///
+    /// # Errors
+    /// Fails if the worker is unreachable, or after `limit`.
+    pub async fn consent(&self, member: &Member, request: data::Consent, limit: Duration) -> Result<bool> {
+        let frames = self.request(member, request.into(), limit).await?;
+        Ok(frames.iter().any(|frame| matches!(&frame.message, Message::Data(data) if data.has_consent)))
+    }
+
+    /// See [`super::Peers::is_public`].
+    pub fn is_public(&self, content: ContentId) -> bool {
+        self.0.is_public(content)
+    }
+
+    async fn request(&self, member: &Member, message: Message, limit: Duration) -> Result<Vec<Frame>> {
         let remote = self.remote(member);
         let sent = timeout(limit, self.0.request_one(&remote, &message, 0)).await;
-        sent.inspect_err(|_| self.0.pool.avoid(&remote)).map_err(|_| slow())?.map(drop)
+        sent.inspect_err(|_| self.0.pool.avoid(&remote)).map_err(|_| slow())?
     }
 }
 

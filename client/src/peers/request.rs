@@ -174,13 +174,22 @@ impl PeersState {
         }
     }
 
+    fn note_frame(&self, conn: &Connection, frame: &Frame) {
+        self.count_traffic(conn, frame.bulk.len());
+        if let Message::Data(data) = &frame.message {
+            for short in &data.public {
+                self.public.lock().insert(*short, ());
+            }
+        }
+    }
+
     /// Waits for the next reply frame. Pings the worker once it has been silent for `silence_max`.
     /// If the ping fails too, closes the connection and fails the request.
     pub(super) async fn next_frame(&self, conn: &Arc<Connection>, replies: &mut Replies) -> Result<Frame> {
         let max_silence = self.options.silence_max;
         loop {
             match timeout(max_silence, replies.next()).await {
-                Ok(frame) => return frame.inspect(|frame| self.count_traffic(conn, frame.bulk.len())),
+                Ok(frame) => return frame.inspect(|frame| self.note_frame(conn, frame)),
                 Err(_) if conn.silent_for() < max_silence => {}
                 Err(_) => {
                     if let Err(e) = conn.ping(&self.pool.identity(), max_silence).await {

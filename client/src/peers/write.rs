@@ -54,6 +54,7 @@ impl Peers {
         });
         let ends = &Vec::from_iter(ends);
         let read = &read;
+        let is_public = self.is_public(file.content);
         let offer = |index| async move {
             let range = segment_range(file.size, index);
             let data = read(range.clone()).await?;
@@ -65,7 +66,7 @@ impl Peers {
             // The worker passes a whole part on before it answers its last segment.
             let ends_part = range.end == file.size || ends.binary_search(&range.end).is_ok();
             let limit = if ends_part && index > 0 { PART_TIMEOUT } else { OFFER_TIMEOUT };
-            self.write(worker, data::Offer { segment, data, sums, secret, parts }.into(), bytes, limit).await
+            self.write(worker, data::Offer { segment, data, sums, secret, parts, is_public }.into(), bytes, limit).await
         };
         let at_once = if worker.is_beside() { LOCAL_SEGMENTS } else { 1 };
         stream::iter(segments).map(Ok).try_for_each_concurrent(at_once, offer).await

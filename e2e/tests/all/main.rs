@@ -10,6 +10,7 @@ mod changes;
 mod checkpoints;
 mod cluster;
 mod conformance;
+mod consent;
 mod consistency;
 mod containers;
 mod contract;

@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const DENIED: &str = "Permission denied";
 
 /// Runs a script in `dir` as a user with further `groups`, and returns all that it prints.
-fn run_as((uid, groups): (u32, &str), dir: &Path, script: &str) -> String {
+pub(crate) fn run_as((uid, groups): (u32, &str), dir: &Path, script: &str) -> String {
     let mut command = Command::new("setpriv");
     command.args([format!("--reuid={uid}"), format!("--regid={uid}"), format!("--groups={groups}{uid}")]);
     command.args(["sh", "-ec", &format!("exec 2>&1; umask 022; {script}")]).current_dir(dir).env("LC_ALL", "C");

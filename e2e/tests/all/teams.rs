@@ -43,16 +43,6 @@ impl Pool {
 }
 
 #[test]
-fn hosts_with_different_temporary_keys_fetch_a_file_once() -> Result<()> {
-    let temporary = |n| Identity { token: Some(format!("token{n}")), ..Identity::new(&format!("key{n}"), "secret") };
-    let hosts = [1, 2, 3, 4].map(temporary);
-    let pool = Pool::new(&hosts)?;
-    let fetches = hosts.iter().map(|host| pool.fetches(host, "ro")).collect::<Result<Vec<_>>>()?;
-    assert_eq!(fetches, [1, 0, 0, 0]);
-    Ok(())
-}
-
-#[test]
 fn a_refused_file_holds_back_only_its_own_subpath() -> Result<()> {
     let key = Identity::new("key", "secret");
     let Pool { store, cluster } = Pool::new(std::slice::from_ref(&key))?;

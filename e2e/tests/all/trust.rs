@@ -647,7 +647,7 @@ fn rss(pid: u32) -> u64 {
 }
 
 #[test]
-fn an_ordinary_user_of_the_host_cannot_change_the_cluster() -> Result<()> {
+fn an_ordinary_user_of_the_host_can_neither_see_nor_change_the_cluster() -> Result<()> {
     let cluster = Cluster::start(1, &[])?;
     let run_as_nobody = |args: &[&str]| {
         // The capability is only there so that this user can reach the program in root's build
@@ -666,7 +666,18 @@ fn an_ordinary_user_of_the_host_cannot_change_the_cluster() -> Result<()> {
     ensure!(String::from_utf8_lossy(&refused.stderr).contains("or a certificate"), "{refused:?}");
     cluster.efc(&create)?;
     let listed = run_as_nobody(&["dataset", "list"])?;
-    ensure!(String::from_utf8_lossy(&listed.stdout).contains("file:///tmp"), "{listed:?}");
+    ensure!(String::from_utf8_lossy(&listed.stderr).contains("needs root"), "{listed:?}");
+
+    let mut ask = Command::new(program("efc")?);
+    let link = ask.args(["dashboard", "--master", &cluster.master_addrs()]).env("SUDO_UID", "65534").output()?;
+    let link = String::from_utf8(link.stdout)?;
+    let (url, ticket) = link.trim().split_once("/login#").context("a link that signs in")?;
+    let sees_names = |path: &str, ticket: &str| {
+        let curl = format!("curl -s --noproxy '*' -b efc_ticket={ticket} {url}/{path}");
+        crate::permissions::run_as((65534, ""), Path::new("/"), &curl).contains("file:///tmp")
+    };
+    wait_for("the dataset's page", LIMIT, || Ok(sees_names("datasets", ticket)))?;
+    ensure!(!sees_names("datasets", "") && !sees_names("datasets", "guess"));
     Ok(())
 }
 

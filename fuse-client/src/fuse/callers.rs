@@ -54,6 +54,12 @@ pub(super) async fn is_opening(thread: u32) -> bool {
     call_number(thread).await.is_some_and(|number| opening.contains(&number))
 }
 
+/// Returns whether a thread is known to be in a system call that gets an extended attribute.
+pub(super) async fn is_getting_xattr(thread: u32) -> bool {
+    let getting = [libc::SYS_getxattr, libc::SYS_lgetxattr, libc::SYS_fgetxattr];
+    call_number(thread).await.is_some_and(|number| getting.contains(&number))
+}
+
 async fn call_number(thread: u32) -> Option<i64> {
     system_call(thread).await?.split_whitespace().next()?.parse().ok()
 }

@@ -219,7 +219,7 @@ impl FileSystem for FuseFs {
     }
 
     fn getxattr(&self, ctx: &Caller, node: u64, name: &[u8], reply: XattrReply) {
-        self.send_xattr(self.by(ctx, node, self.vfs.xattr(node, name)), reply, |value| value);
+        self.send_xattr(self.by(ctx, node, self.vfs.xattr_for(ctx.pid, node, name)), reply, |value| value);
     }
 
     fn listxattr(&self, ctx: &Caller, node: u64, reply: XattrReply) {

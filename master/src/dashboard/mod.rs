@@ -74,6 +74,8 @@ pub(crate) struct Dashboard {
     pub(crate) telemetry: Arc<Telemetry>,
     /// This master's HTTP listen address.
     pub(crate) address: SocketAddr,
+    /// Signs in a browser of another user, if the cluster has no certificates to sign tickets.
+    pub(crate) local_ticket: Option<String>,
     prices: Prices,
     /// Allows one history query at a time, so that the dashboard cannot starve the lease server of
     /// CPU and memory.
@@ -97,7 +99,8 @@ impl Rendered {
 
 impl Dashboard {
     pub(crate) fn new(telemetry: Arc<Telemetry>, address: SocketAddr, prices: Prices) -> Arc<Dashboard> {
-        Arc::new(Dashboard { telemetry, address, prices, turn: Semaphore::new(1) })
+        let local_ticket = telemetry.node.trust().own().is_none().then(|| format!("{:032x}", rand::random::<u128>()));
+        Arc::new(Dashboard { telemetry, address, local_ticket, prices, turn: Semaphore::new(1) })
     }
 
     /// Runs a blocking history query, after waiting for earlier queries to finish.

@@ -4,11 +4,12 @@
 //! A visitor's role comes from a client certificate, or from a ticket (a signed, short-lived
 //! credential) in a cookie.
 //!
-//! A cluster without certificates has no logins, and serves only the loopback. There, root and the
-//! master's own user may make changes. With `--insecure`, every loopback visitor may.
+//! A cluster without certificates serves only the loopback. There, root and the master's own user
+//! need no ticket. With `--insecure`, nobody does.
 
 use super::query::Visit;
 use super::{ACTION_PATH, Dashboard, PAGES, Rendered, ui};
+use crate::http::constant_time_eq;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Path, State};
@@ -94,12 +95,13 @@ async fn respond(dashboard: &Dashboard, from: &HttpPeer, head: &Parts, body: Bod
     let headers = &head.headers;
     let has_roles = trust.own().is_some();
     let is_loopback = from.peer.ip.is_some_and(is_loopback);
+    let is_localhost = is_loopback && names_loopback(text(headers, "host"));
     if has_roles && !is_loopback && !from.encrypted {
         let secure = format!("https://{}{}", text(headers, "host"), head.uri.path());
         return Ok(Redirect::to(&secure).into_response());
     }
     let mut visit = read_request(head, body).await?;
-    if has_roles && visit.path == LOGIN_PATH {
+    if visit.path == LOGIN_PATH {
         return Ok(login(dashboard, from, &visit));
     }
     match identify(dashboard, from, headers) {
@@ -109,11 +111,13 @@ async fn respond(dashboard: &Dashboard, from: &HttpPeer, head: &Parts, body: Bod
             visit.0.operator = peer.is_one_of(&[Role::Admin]);
             visit.0.signed_in = true;
         }
-        None if !has_roles && is_loopback && names_loopback(text(headers, "host")) => {
-            visit.0.visitor = "a visitor on the loopback".into();
-            visit.0.operator = from.peer.is_one_of(&[Role::Admin]);
+        None if has_roles || is_localhost && !from.peer.is_one_of(MONITORING_ROLES) => {
+            return Ok(Redirect::to(LOGIN_PATH).into_response());
         }
-        None if has_roles => return Ok(Redirect::to(LOGIN_PATH).into_response()),
+        None if is_localhost => {
+            visit.0.visitor = "a visitor on the loopback".into();
+            visit.0.operator = true;
+        }
         None => {
             let text = "this cluster has no certificates, so its pages are served only as `localhost`; use `ssh \
                 -L` or `kubectl port-forward`";
@@ -171,6 +175,10 @@ fn identify(dashboard: &Dashboard, from: &HttpPeer, headers: &HeaderMap) -> Opti
 /// Verifies a ticket. A join token counts as its role here, until it is spent.
 fn ticket_holder(dashboard: &Dashboard, ticket: &str) -> Result<Peer> {
     let node = &dashboard.telemetry.node;
+    if let Some(local) = &dashboard.local_ticket {
+        let refused = || Error::new(Kind::PermissionDenied, "the link is not from this run of the master");
+        return constant_time_eq(local.as_bytes(), ticket.as_bytes()).then_some(Peer::LOCAL).ok_or_else(refused);
+    }
     let holder = node.trust().check_ticket(ticket)?;
     let Standing::Token(role) = holder.standing else { return Ok(holder) };
     if node.read(|s| s.certificates().is_spent(&holder.issuance.serial)) {
@@ -182,7 +190,10 @@ fn ticket_holder(dashboard: &Dashboard, ticket: &str) -> Result<Peer> {
 /// Shows the login form, or exchanges a token for a cookie. An empty token signs the visitor out.
 fn login(dashboard: &Dashboard, from: &HttpPeer, visit: &Visit) -> Response {
     let form = |status, error| {
-        to_response(PageReply { status, ..dashboard.reply(visit, Ok(Rendered::Html(login_form(error)))) })
+        to_response(PageReply {
+            status,
+            ..dashboard.reply(visit, Ok(Rendered::Html(login_form(error, dashboard.local_ticket.is_some()))))
+        })
     };
     if !visit.post {
         return form(200, None);
@@ -212,7 +223,7 @@ fn ticket_for(dashboard: &Dashboard, token: &str) -> Result<String> {
     ticket_holder(dashboard, &ticket)?.is_one_of(MONITORING_ROLES).then_some(ticket).ok_or_else(refused)
 }
 
-fn login_form(error: Option<Error>) -> Html {
+fn login_form(error: Option<Error>, is_local: bool) -> Html {
     html! {
         section.card.narrow {
             h1 { "Sign in" }
@@ -221,10 +232,15 @@ fn login_form(error: Option<Error>) -> Html {
                 label.wide { "Token" input type="password" name="token" required autocomplete="off"; }
                 button.primary { "Sign in" }
             }
-            p { "If you have a certificate of the cluster, this prints a link that signs you in:" }
-            (ui::command("efc dashboard --master HOST:PORT --pki DIR"))
-            p { "Otherwise, ask an administrator for a token:" }
-            (ui::command("efc token create --role read-only --name YOU --for 12h"))
+            @if is_local {
+                p { "Run with sudo, this prints a link that signs you in. Give it your mount, or --master:" }
+                (ui::command("sudo efc dashboard MOUNTPOINT"))
+            } @else {
+                p { "If you have a certificate of the cluster, this prints a link that signs you in:" }
+                (ui::command("efc dashboard --master HOST:PORT --pki DIR"))
+                p { "Otherwise, ask an administrator for a token:" }
+                (ui::command("efc token create --role read-only --name YOU --for 12h"))
+            }
         }
     }
 }

@@ -319,7 +319,9 @@ impl Cluster for MasterService {
     async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusReply> {
         let http = self.dashboard.address.to_string();
         let certificates_end = self.telemetry.first_certificate_end();
-        respond(Ok(StatusReply { http, certificates_end, ..status_reply(&self.node) }))
+        // Only a trusted caller gets this far in a cluster that has such a ticket.
+        let local_ticket = self.dashboard.local_ticket.clone().unwrap_or_default();
+        respond(Ok(StatusReply { http, certificates_end, local_ticket, ..status_reply(&self.node) }))
     }
 
     async fn register_worker(&self, r: Request<RegisterWorkerRequest>) -> RpcResult<RegisterWorkerReply> {

@@ -482,6 +482,9 @@ pub struct StatusReply {
     /// Whether a write to this master's database has not returned.
     #[prost(bool, tag = "19")]
     pub is_disk_stuck: bool,
+    /// Without certificates, the ticket that signs a browser in. Only the Status call sets it.
+    #[prost(string, tag = "20")]
+    pub local_ticket: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MasterNode {

@@ -232,6 +232,13 @@ pub struct Data {
     /// In the reply to `Transfer`, what is left to publish.
     #[prost(message, optional, boxed, tag = "20")]
     pub held: ::core::option::Option<::prost::alloc::boxed::Box<HeldCopy>>,
+    /// Those of the reply's files whose stored mode lets everybody read them, each as the first half
+    /// of its ContentId.
+    #[prost(fixed64, repeated, tag = "21")]
+    pub public: ::prost::alloc::vec::Vec<u64>,
+    /// The reply to `Consent`.
+    #[prost(bool, tag = "22")]
+    pub has_consent: bool,
 }
 /// The segments of a small file in shared memory. There are none unless the request set
 /// `by_location` and the file is in memory. A prefetch must also have started the fetch, and its
@@ -357,6 +364,19 @@ pub struct Put {
     /// The label by which the deletion of a dataset finds it.
     #[prost(fixed64, tag = "8")]
     pub label: u64,
+    /// See `Data.public`.
+    #[prost(bool, tag = "9")]
+    pub is_public: bool,
+}
+/// Asks a directory's owner whether the store has let an identity use that directory, or tells it
+/// so (decision 0065). The reply is a Data frame without a bulk.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Consent {
+    /// A hash of the identity, the right and the directory.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub token: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "2")]
+    pub is_given: bool,
 }
 /// Gives the pool one segment of a file version that the client has just uploaded. All segments of
 /// a file go to one worker, which passes them on to their owners. Over TCP, they must arrive in
@@ -377,6 +397,9 @@ pub struct Offer {
     /// With the first segment, the parts of a multipart upload.
     #[prost(message, repeated, tag = "5")]
     pub parts: ::prost::alloc::vec::Vec<Part>,
+    /// See `Data.public`.
+    #[prost(bool, tag = "6")]
+    pub is_public: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Part {

@@ -63,12 +63,15 @@ pub struct Identity {
     pub token: Option<String>,
     /// Whether only reads are allowed.
     pub read_only: bool,
+    /// Whether all requests for objects are refused.
+    #[serde(default)]
+    pub list_only: bool,
 }
 
 impl Identity {
     /// Creates an identity with full access.
     pub fn new(key_id: &str, secret: &str) -> Identity {
-        Identity { key_id: key_id.into(), secret: secret.into(), token: None, read_only: false }
+        Identity { key_id: key_id.into(), secret: secret.into(), token: None, read_only: false, list_only: false }
     }
 }
 
@@ -197,6 +200,7 @@ fn authorize(op: &str, req: &Req, access: &Access, state: &Buckets) -> Result<()
     let acl = req.bucket.as_ref().and_then(|b| state.get(b)).map_or("private", |b| b.acl.as_str());
     let denied = || ApiError::access_denied("You have no right to access this object because of bucket acl.");
     match &access.identity {
+        Some(identity) if identity.list_only && !req.key.is_empty() => Err(denied()),
         Some(identity) if identity.read_only && !reads && req.method != "GET" => Err(denied()),
         Some(_) => Ok(()),
         None if acl == "public-read-write" || (acl == "public-read" && reads) => Ok(()),

@@ -172,7 +172,14 @@ impl OssServer {
 
     /// Stores an object, creating the bucket if needed.
     pub fn put(&self, bucket: &str, key: impl AsRef<[u8]>, body: impl Into<Bytes>) {
-        let headers = BTreeMap::from([("content-type".to_string(), "application/octet-stream".to_string())]);
+        self.put_with(bucket, key, body, &[]);
+    }
+
+    /// Like [`OssServer::put`], with user metadata.
+    pub fn put_with(&self, bucket: &str, key: impl AsRef<[u8]>, body: impl Into<Bytes>, metadata: &[(&str, String)]) {
+        let mut headers = BTreeMap::from([("content-type".to_string(), "application/octet-stream".to_string())]);
+        let header = |name| self.shared.options.dialect.header(&format!("meta-{name}"));
+        headers.extend(metadata.iter().map(|(name, value)| (header(name), value.clone())));
         let object = Object::normal(self.shared.options.dialect, body.into(), headers);
         let mut state = self.shared.state.lock();
         state.entry(bucket.to_string()).or_default().objects.insert(key.as_ref().to_vec(), Arc::new(object));

@@ -49,6 +49,11 @@ impl Vfs {
 
     /// Returns the value of an extended attribute, or `None` if the node lacks it.
     pub fn xattr(&self, node: u64, name: &[u8]) -> Answer<Option<Bytes>> {
+        self.xattr_for(0, node, name)
+    }
+
+    /// Like [`Vfs::xattr`], for a request of `thread`.
+    pub fn xattr_for(&self, thread: u32, node: u64, name: &[u8]) -> Answer<Option<Bytes>> {
         let s = &self.shared;
         let name = Bytes::copy_from_slice(name);
         if !acl::is_acl(&name) {
@@ -68,6 +73,11 @@ impl Vfs {
         s.with_inode(node, |inode| {
             if !self.has_acls() {
                 return Answer::unguarded(None);
+            }
+            if name == acl::ACCESS && s.may_hide_mode(&inode) {
+                return s.dispatch("getxattr", node, move |s, inode| async move {
+                    Ok((pick(s.hidden_acls(&inode, thread).await?.xattrs(), &name), RequestGuards::none()))
+                });
             }
             if let Some((guards, acls)) = s.leasing.try_guard_inode(&inode).zip(s.meta.cached_acls(&inode)) {
                 return Answer::now(pick(acls.xattrs(), &name), guards);

@@ -284,7 +284,7 @@ impl FsCore {
         let kernel = part!(KernelView { page_activity: Notify::new() } uses downstream, files, writes, leasing);
         let is_close_to_open = matches!(config.consistency, Consistency::CloseToOpen(_));
         let acls = AclCache {
-            is_on: config.uses_acls && config.keeps_permissions() && source.has_acls(),
+            is_on: config.uses_acls && config.keeps_permissions() && (source.has_acls() || source.hides_modes()),
             has_seen_any: false.into(),
             cache: attributes,
         };

@@ -141,6 +141,11 @@ impl DataSource {
         self.backend.capabilities().acl
     }
 
+    /// See [`efc_backend::Capabilities::hides_modes`].
+    pub(crate) fn hides_modes(&self) -> bool {
+        self.backend.capabilities().hides_modes
+    }
+
     /// Returns whether the origin has extended attributes in the namespace of `name`.
     pub fn keeps_xattr(&self, name: &[u8]) -> bool {
         let can = self.backend.capabilities();

@@ -35,6 +35,8 @@ pub(in super::super) struct PutRequest<'a> {
     pub(in super::super) secret: u32,
     /// See [`super::super::InsertOptions::label`].
     pub(in super::super) label: u64,
+    /// See [`super::super::InsertOptions::is_public`].
+    pub(in super::super) is_public: bool,
     /// See [`Candidate::warmed`].
     pub(in super::super) warmed: bool,
     /// See [`Candidate::prefetched`].
@@ -63,6 +65,7 @@ impl<'a> PutRequest<'a> {
             expires_ms: entry.expires_ms,
             secret: entry.secret,
             label: entry.label,
+            is_public: entry.is_public,
             warmed: false,
             prefetched: false,
             hits: entry.hits(),
@@ -85,6 +88,7 @@ impl<'a> PutRequest<'a> {
             encrypted,
             is_copy,
             is_backed: false,
+            is_public: self.is_public,
             generation,
             expires_ms,
             secret,

@@ -81,6 +81,28 @@ async fn an_inline_volume_never_sends_a_token_of_its_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_key_opens_no_source_that_does_not_check_it() {
+    let (_cluster, _data, kubelet, _) = rig().await;
+    let store = tokio::task::block_in_place(efc_testkit::Moto::start).expect("moto");
+    let target = store.target();
+    let endpoint = format!("endpoint={}", target.endpoint);
+    let create = format!("curl -sf --noproxy '*' -X PUT {}/careless", target.endpoint);
+    efc_e2e::run_in(std::path::Path::new("/"), "sh", &["-c", &create]);
+    for (source, options) in [
+        ("s3://careless", endpoint.clone()),
+        ("s3://careless", format!("{endpoint},secret=anonymous")),
+        ("nfs://127.0.0.1/x", "ro".into()),
+    ] {
+        let mut volume = PersistentVolume::new("unlisted", source);
+        volume.attributes.insert("options".into(), options);
+        volume.attributes.insert("csi.storage.k8s.io/ephemeral".into(), "true".into());
+        volume.secrets = [("akId".into(), "any".into()), ("akSecret".into(), "thing".into())].into();
+        let refusal = kubelet.publish(&volume, "p", true).await.expect_err("a refusal");
+        assert!(refusal.code() == Code::PermissionDenied && refusal.message().contains("inlineSources"), "{refusal}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_pod_gets_no_cached_data_of_another_namespace() {
     let (_cluster, _data, mut kubelet, _) = rig().await;
     let store = tokio::task::block_in_place(efc_e2e::s3_with_bucket);

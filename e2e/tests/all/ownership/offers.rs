@@ -59,8 +59,14 @@ async fn poison(cluster: &Cluster, store: &OssServer, key: Bytes, genuine: Bytes
         let (locator, version, offset) = (key.clone(), node.version.clone(), range.start);
         let segment = Some(data::Read { locator, version, size, offset, ..Default::default() });
         let data = altered.slice(range.start as usize..range.end as usize);
-        let offer =
-            data::Offer { segment, sums: granule_sums(&data), data, secret: "secret".into(), parts: parts.clone() };
+        let offer = data::Offer {
+            segment,
+            sums: granule_sums(&data),
+            data,
+            secret: "secret".into(),
+            parts: parts.clone(),
+            is_public: false,
+        };
         let reply = ask(&worker, offer).await;
         ensure!(reply.is_ok() == (range.end < size), "{range:?}: {reply:?}");
     }

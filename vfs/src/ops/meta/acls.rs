@@ -56,7 +56,7 @@ impl AclCache {
         }
     }
 
-    fn get(&self, node: &Node, inode: Option<u64>) -> Option<Acls> {
+    pub(super) fn get(&self, node: &Node, inode: Option<u64>) -> Option<Acls> {
         let (cached, stamp) = self.cache.get::<CachedAcls>(&node.locator)?;
         let is_own = inode.is_some_and(|id| cached.owner == Some((id, node.attr.mode)));
         (is_own && stamp.of(&node.attr).is_fresh() || cached.of == identity(node)).then(|| cached.acls.clone())
@@ -75,7 +75,7 @@ impl AclCache {
 impl Metadata {
     /// Returns whether a node can have extended attributes, as far as its attributes tell.
     pub(crate) fn may_have_xattrs(&self, node: &Node) -> bool {
-        !self.source.shared_listing() || node.attr.has_xattrs || node.attr.partial
+        !self.source.shared_listing() && !self.source.is_index() || node.attr.has_xattrs || node.attr.partial
     }
 
     /// Returns the ACLs of `inode` if that needs no request. The caller holds its lease.

@@ -3,6 +3,7 @@
 pub(super) mod acls;
 pub(super) mod directory;
 pub(super) mod guards;
+mod hidden_modes;
 pub(super) mod invalidate;
 pub(super) mod links;
 pub(super) mod list_ahead;

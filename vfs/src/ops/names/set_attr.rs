@@ -161,8 +161,10 @@ impl Edits {
         self.refresh_directory(inode, guards).await?;
         let owner = self.meta.ownership.uid(&inode.attr());
         if thread == 0 && inode.is_owner_untold() {
-            // Nothing says who is calling. A call by path is repeated with the new owner.
-            return Err(Error::new(Kind::Stale, "the file has got another owner since the last `stat`"));
+            // The kernel has admitted the former owner or root, and nothing says which. Without
+            // leases it may have used a cached name, and then repeats the call after ESTALE.
+            let kind = if self.leasing.strict.is_some() { Kind::NotPermitted } else { Kind::Stale };
+            return Err(Error::new(kind, "the file has got another owner since the last `stat`"));
         }
         if inode.has_new_owner() && self.kernel.downstream.lacks_owner_rights(thread, owner) {
             return Err(Error::new(Kind::NotPermitted, "the file has another owner by now"));

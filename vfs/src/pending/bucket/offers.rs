@@ -297,6 +297,9 @@ impl Offers {
 
     async fn send(&self, peers: &Peers, offer: &Offer) -> Result<()> {
         let file = FileRef::new(peers.source(), offer.node.clone());
+        if offer.node.attr.is_public() {
+            peers.set_public(file.content);
+        }
         let written = self.written.get(&file.locator, &file.version).filter(|written| !written.staged().is_empty());
         match (written, &offer.original) {
             (Some(written), _) => send_written(peers, &file, &offer.proof, &written).await,

@@ -1,0 +1,99 @@
+//! Enforces the modes that other tools have stored in objects, which no listing shows (decision
+//! 0065).
+//!
+//! A read-only mount shows such a file as its own and readable by all. Before anybody else opens
+//! it, the kernel asks for its ACL. The file's first bytes come with the news whether it is public,
+//! and the `open` is about to need them anyway. Only a private file costs a request, and gets an
+//! ACL that says what its stored mode says.
+
+use crate::errors::gone;
+use crate::inodes::Inode;
+use crate::ops::FsCore;
+use crate::ops::data::pages::{KERNEL_TIMEOUT, attributes_of};
+use crate::read::Buffers;
+use crate::read::activity::ReadCall;
+use crate::validity::Stamp;
+use efc_common::acl::{Acl, Acls, Whom};
+use efc_common::node::{Attr, FileKind};
+use efc_common::{Kind, Result};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+impl FsCore {
+    /// Returns whether `inode` is an object whose mode is unknown, and may keep some users out.
+    pub(crate) fn may_hide_mode(&self, inode: &Inode) -> bool {
+        if inode.kind != FileKind::File || self.writes.tree.is_some() || !self.source.hides_modes() {
+            return false;
+        }
+        let now = inode.current();
+        if now.attr.mode.is_some() || now.attr.has_xattrs || now.attr.size == 0 {
+            return false;
+        }
+        let content = now.id(self.source.id());
+        if !inode.is_public(content) && self.source.peers().is_public(content) {
+            inode.set_public(content);
+        }
+        !inode.is_public(content)
+    }
+
+    /// Returns the ACLs that enforce the stored mode of `inode`, for a request of `thread`.
+    pub(crate) async fn hidden_acls(&self, inode: &Arc<Inode>, thread: u32) -> Result<Acls> {
+        let now = inode.current();
+        let content = now.id(self.source.id());
+        let node = now.node();
+        if let Some(known) = self.meta.acls.get(&node, None).filter(|known| known.access.is_some()) {
+            return Ok(known);
+        }
+        // `ls -l` must not fetch every file. The kernel keeps no answer that an invalidation has
+        // overtaken, so this one decides no `open`.
+        if self.kernel.downstream.is_getting_xattr(thread).await
+            && self.kernel.send(inode, attributes_of(inode), KERNEL_TIMEOUT).await.is_ok()
+        {
+            return Ok(Acls::default());
+        }
+        let call = ReadCall { thread, begun: Instant::now(), resent: false };
+        // After an error, the store is asked below.
+        let _ = self.reads.read_cached((call, Buffers), inode, 0..1, None).await;
+        if !self.may_hide_mode(inode) {
+            return Ok(Acls::default());
+        }
+        let stamp = Stamp::now(self.meta.acls.cache.ttl);
+        let stored = match self.source.getattr(&node.locator).await {
+            Err(e) if e.is(Kind::NotFound) => return gone(),
+            stored => stored?.attr,
+        };
+        if stored.is_public() {
+            inode.set_public(content);
+            return Ok(Acls::default());
+        }
+        let own = if stored.has_xattrs { self.source.acls(&node.locator).await?.access } else { None };
+        let shown = &self.meta.ownership;
+        let stored = Attr { uid: Some(shown.uid(&stored)), gid: Some(shown.gid(&stored)), ..stored };
+        let acls = Acls { access: Some(enforcing(&stored, own, shown.gid(&node.attr))?), default: None };
+        self.meta.acls.insert(&node, None, acls.clone(), stamp);
+        Ok(acls)
+    }
+}
+
+/// Returns the list that lets those read whom `stored` and its `own` list let read, on a file that
+/// is shown with another owner and the group `shown_gid`.
+fn enforcing(stored: &Attr, own: Option<Acl>, shown_gid: u32) -> Result<Acl> {
+    const READ: u32 = 4;
+    let real = own.unwrap_or_else(|| Acl::of_mode(0)).with_mode(stored.mode.unwrap_or(0o644));
+    let mask = real.bits(Whom::Mask).unwrap_or(READ);
+    let mut rules = BTreeMap::new();
+    // The owner's entry comes last, because it replaces one that names her.
+    for &(whom, bits) in real.rules().iter().rev() {
+        match whom {
+            Whom::Owner => _ = rules.insert(Whom::User(stored.uid.unwrap_or(0)), bits & READ),
+            Whom::OwningGroup => *rules.entry(Whom::Group(stored.gid.unwrap_or(0))).or_insert(0) |= bits & mask & READ,
+            Whom::User(_) | Whom::Group(_) => _ = rules.insert(whom, bits & mask & READ),
+            Whom::Others => _ = rules.insert(whom, bits & READ),
+            Whom::Mask => {}
+        }
+    }
+    let for_group = rules.remove(&Whom::Group(shown_gid)).or(real.bits(Whom::Others)).unwrap_or(0) & READ;
+    rules.extend([(Whom::Owner, 6), (Whom::OwningGroup, for_group), (Whom::Mask, READ)]);
+    Acl::new(rules.into_iter().collect())
+}
