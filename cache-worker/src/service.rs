@@ -297,7 +297,7 @@ impl Service {
         Ok(())
     }
 
-    /// Waits until the store has let the caller read. A fetch with its own keys shows that for free.
+    /// Waits until the store has let the caller read. A fetch with its own keys shows that.
     async fn await_consent(&self, w: &ReadPlan) -> Result<()> {
         let is_own = |file: &FileVersion| file.source.identity == w.file.source.identity;
         let own_fetch = (w.first..).zip(&w.pieces).find_map(|(index, piece)| match piece {

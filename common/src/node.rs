@@ -107,7 +107,7 @@ pub fn is_public_mode(mode: Option<u32>) -> bool {
 }
 
 impl Attr {
-    /// Returns whether an object is known to have neither a mode nor an ACL that keeps a reader out.
+    /// Returns whether an object is known to have no mode or ACL that keeps a reader out.
     pub fn is_public(&self) -> bool {
         is_public_mode(self.mode) && !self.has_xattrs && !self.partial
     }

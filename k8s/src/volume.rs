@@ -128,8 +128,7 @@ impl VolumeSpec {
         if self.dataset().is_some() || self.by_sidecar || open.iter().any(|open| open.admits(&self.source, options())) {
             return Ok(());
         }
-        let is_anonymous = options().any(|option| option == ("secret", "anonymous"));
-        let problem = match has_key && self.takes_key() && !is_anonymous {
+        let problem = match has_key && self.takes_key() {
             true if !untrusted::takes_any_key(&self.source, options()).await? => return Ok(()),
             true => ", whose store checks no keys; ",
             false if self.takes_key() => " without a key; name a Secret with a key in its nodePublishSecretRef, ",

@@ -155,14 +155,6 @@ impl ClusterLink {
             Some(known) if resumes => known,
             _ => {
                 master.status().await.context(format!("contact the masters {}", masters.join(", ")))?;
-                // Other local users may read the cluster's state, but could never open a session.
-                if cluster.trust.own().is_none()
-                    && !rustix::process::geteuid().is_root()
-                    && let Err(e) = master.hint(&[]).await
-                    && e.is(Kind::PermissionDenied)
-                {
-                    return Err(e);
-                }
                 let reply = master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
                 (ring_of(&reply), reply.cluster)
             }

@@ -122,7 +122,7 @@ pub enum Standing {
     /// on its host. Without certificates, it is root or the server's user, or the cluster is
     /// insecure.
     Trusted,
-    /// The peer is any other user of a host without certificates. It may only read metrics without names.
+    /// The peer is another user of a host without certificates. It may only read nameless metrics.
     LocalUser,
     /// The peer presented a valid certificate with this role.
     Certified(Role),

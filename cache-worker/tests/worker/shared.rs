@@ -367,7 +367,8 @@ async fn a_tier_that_survives_restarts_is_spliced_only_until_the_next_worker_ope
     // The first read verifies the recovered segment.
     assert!(read(&peers, &file, 0..file.size).await.expect("read").0 == data);
     assert!(splice(&read_ahead(&peers, &file).await).map(drain) == Some(data));
-    assert_eq!(origin.reads.lock().len(), 1);
+    // The new worker only asks whether the caller may read.
+    assert_eq!(*origin.reads.lock(), [0..50_000, 0..1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -67,7 +67,7 @@ pub enum FluidCommand {
     #[command(after_help = "Example: FLUID_DATALOAD_DATA_PATH=/train:/test efc fluid dataload")]
     Dataload,
     /// Pass a certificate to the DataLoad in this Pod (started by the operator)
-    #[command(hide = true)]
+    #[command(hide = true, after_help = "Example (ephemeral container):\n  args: [fluid, courier]")]
     Courier,
     /// Remove the mounts that dead clients leave on this node
     ///
@@ -78,7 +78,7 @@ pub enum FluidCommand {
         #[arg(value_name = "DIRECTORY")]
         top: PathBuf,
     },
-    /// Issue the certificates of all runtimes, and keep their masters on the nodes that have their state
+    /// Issue the runtimes' certificates, and keep their masters on the nodes with their state
     #[command(after_help = "Example (Deployment in k8s/fluid/operator.yaml):\n  args: [fluid, operate]")]
     Operate,
     /// Keep pods and this node until the clients have uploaded their files

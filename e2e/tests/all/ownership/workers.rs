@@ -78,6 +78,7 @@ fn attacks(spec_json: String, [top, own, theirs, file]: [Node; 4]) -> Vec<(Messa
         (data::Offer { segment: Some(read.clone()), ..Default::default() }.into(), &[]),
         (data::Borrow::default().into(), &[Worker]),
         (data::Put::default().into(), &[Worker]),
+        (data::Consent::default().into(), &[Worker]),
         (data::Resize::default().into(), &[]),
         (data::Transfer { to: Some(attach), ..Default::default() }.into(), &[Admin]),
     ];
