@@ -12,6 +12,7 @@ use efc_common::id::ContentId;
 use efc_common::metrics::counter;
 use efc_common::recent::Recent;
 use efc_common::ring::RingKey;
+use efc_common::source::SourceKind;
 use efc_common::task::TaskGroup;
 use efc_common::{Kind, Result};
 use efc_proto::data;
@@ -50,6 +51,8 @@ struct Token {
 impl Token {
     /// Returns `None` for a source that needs no consent.
     fn new(source: &AttachedSource, right: Right, dir: &[u8]) -> Option<Token> {
+        // A Hub decides for a whole repository, with all its commits.
+        let dir = if source.spec.kind == SourceKind::Hub { &[] } else { dir };
         let id = ContentId::of(&[&source.identity?.0, &[right as u8], dir]);
         Some(Token { id, keeper: RingKey::directory(source.store, dir) })
     }

@@ -43,7 +43,6 @@ use change::Update;
 use checkpoint::{wire, wire_new};
 use children::Children;
 pub use dir::DirState;
-use efc_common::id::ContentId;
 use efc_common::identity::{Identity, is_provisional};
 use efc_common::node::{Attr, FileKind, Node};
 use ends::ServedEnds;
@@ -120,8 +119,6 @@ pub struct Inode {
     /// The generation of the parent's name cache in which this inode was last seen (see
     /// `known.rs`).
     name_generation: AtomicU32,
-    /// The short id of the latest version whose stored mode was found to let everybody read it.
-    public: AtomicU64,
     /// What a read-only mount has served at both ends of the file.
     pub ends: ServedEnds,
     /// The directory state, or `None` if the inode is not a directory.
@@ -158,7 +155,6 @@ impl Inode {
             flags,
             new_rights: AtomicU8::new(0),
             name_generation: AtomicU32::new(0),
-            public: AtomicU64::new(0),
             ends: ServedEnds::default(),
             dir: (kind == FileKind::Directory).then(Box::default),
         }
@@ -169,13 +165,9 @@ impl Inode {
         self.state.read().content()
     }
 
-    /// Returns whether everybody may read the version `content`, as far as this inode knows.
-    pub(crate) fn is_public(&self, content: ContentId) -> bool {
-        self.public.load(Ordering::Relaxed) == content.short()
-    }
-
-    pub(crate) fn set_public(&self, content: ContentId) {
-        self.public.store(content.short(), Ordering::Relaxed);
+    /// Records that everybody may read the version `node`.
+    pub(crate) fn set_public(&self, node: &Node) {
+        self.state.write().set_public(node);
     }
 
     /// Returns whether the cached attributes are valid, provided that their lease is held.

@@ -32,15 +32,17 @@ pub struct InodeSnapshot {
     pub attr: Attr,
     /// When the attributes were requested, and how long they are valid.
     pub stamp: Stamp,
+    /// Whether the stored mode of this version was found to let everybody read it.
+    pub(crate) is_public: bool,
     /// The primary name, which is empty if the inode has no name.
     pub(super) name: Bytes,
     id: OnceLock<ContentId>,
 }
 
 impl InodeSnapshot {
-    fn new(name: Bytes, node: Node, stamp: Stamp) -> Arc<InodeSnapshot> {
+    fn new(name: Bytes, node: Node, stamp: Stamp, is_public: bool) -> Arc<InodeSnapshot> {
         let Node { locator, version, attr } = node;
-        Arc::new(InodeSnapshot { locator, version, attr, stamp, name, id: OnceLock::new() })
+        Arc::new(InodeSnapshot { locator, version, attr, stamp, is_public, name, id: OnceLock::new() })
     }
 
     /// Returns the id of this content in the cache, computing it on first use.
@@ -55,6 +57,10 @@ impl InodeSnapshot {
             node.attr.fileid = self.attr.fileid;
         }
         Node { locator: self.locator.clone(), ..node }
+    }
+
+    fn is_version(&self, node: &Node) -> bool {
+        self.version == node.version && self.locator == node.locator && self.attr.ctime == node.attr.ctime
     }
 
     /// Converts the snapshot to the origin's representation.
@@ -87,7 +93,7 @@ impl ParentDir {
 
 #[derive(Debug)]
 enum Form {
-    /// The stamp, followed by the name and the node.
+    /// The stamp, the name and the node. One more byte follows if the version is public.
     Packed(Box<[u8]>),
     Unpacked(Arc<InodeSnapshot>),
 }
@@ -164,7 +170,7 @@ impl ActiveState {
 impl InodeState {
     pub(super) fn new(first: Option<Dentry>, node: Node, stamp: Stamp) -> InodeState {
         let mut state = InodeState { parent: None, form: Form::Packed(Box::default()), active: None };
-        state.put(first, node, stamp);
+        state.put(first, node, stamp, false);
         state
     }
 
@@ -177,7 +183,7 @@ impl InodeState {
                 let name = take_bytes(&mut from);
                 let base = self.parent.as_ref().map_or(&[][..], |p| &p.base[..]);
                 let Entry { name, node } = unpack(&mut from, base, &[name]);
-                InodeSnapshot::new(name, node, stamp)
+                InodeSnapshot::new(name, node, stamp, !from.is_empty())
             }
         }
     }
@@ -191,33 +197,44 @@ impl InodeState {
 
     /// Replaces the metadata and keeps the names.
     pub(super) fn set(&mut self, node: Node, stamp: Stamp) {
-        let old_size = self.content().attr.size;
+        let old = self.content();
+        let old_size = old.attr.size;
         if node.attr.kind == FileKind::File && node.attr.size < old_size {
             self.active().pages.lock().shrunk();
         }
         if let Some(active) = &self.active {
             active.pages.lock().changed(&(old_size.min(node.attr.size)..old_size.max(node.attr.size)));
         }
-        self.put(self.first(), node, stamp);
+        let is_public = old.is_public && old.is_version(&node);
+        self.put(self.first(), node, stamp, is_public);
     }
 
-    fn put(&mut self, first: Option<Dentry>, node: Node, stamp: Stamp) {
+    /// Records that everybody may read `node`, unless the inode has moved on to another version.
+    pub(super) fn set_public(&mut self, node: &Node) {
+        let now = self.content();
+        if now.is_version(node) {
+            self.put(self.first(), now.node(), now.stamp, true);
+        }
+    }
+
+    fn put(&mut self, first: Option<Dentry>, node: Node, stamp: Stamp, is_public: bool) {
         let stamp = stamp.of(&node.attr);
         self.parent = first.as_ref().map(|d| ParentDir::of(d, &node.locator));
         let name = first.map_or_else(Bytes::new, |d| d.name);
         self.form = match self.form {
-            Form::Unpacked(_) => Form::Unpacked(InodeSnapshot::new(name, node, stamp)),
-            Form::Packed(_) => Form::Packed(self.packed(&name, &node, stamp)),
+            Form::Unpacked(_) => Form::Unpacked(InodeSnapshot::new(name, node, stamp, is_public)),
+            Form::Packed(_) => Form::Packed(self.packed(&name, &node, stamp, is_public)),
         };
     }
 
-    fn packed(&self, name: &[u8], node: &Node, stamp: Stamp) -> Box<[u8]> {
+    fn packed(&self, name: &[u8], node: &Node, stamp: Stamp, is_public: bool) -> Box<[u8]> {
         // Copy the result into an exact allocation. Shrinking the buffer would fragment the heap.
         let mut out = Vec::with_capacity(512);
         stamp.pack(&mut out);
         let base = self.parent.as_ref().map_or(&[][..], |p| &p.base[..]);
         put_bytes(&mut out, name);
         pack(&mut out, base, name, node);
+        out.extend(is_public.then_some(1));
         Box::from(&out[..])
     }
 
@@ -243,7 +260,7 @@ impl InodeState {
     /// `counter`.
     pub(super) fn pack(&mut self, counter: &Arc<()>) {
         let content = self.content();
-        self.form = Form::Packed(self.packed(&content.name, &content.node(), content.stamp));
+        self.form = Form::Packed(self.packed(&content.name, &content.node(), content.stamp, content.is_public));
         if self.active.as_ref().is_some_and(|u| u.can_discard(content.attr.size)) {
             self.active = None;
         }
@@ -327,6 +344,6 @@ impl InodeState {
             let former = if is_nameless_file { self.first() } else { None };
             *self.active().former.lock() = former;
         }
-        self.put(first, content.node(), content.stamp);
+        self.put(first, content.node(), content.stamp, content.is_public);
     }
 }

@@ -27,21 +27,19 @@ impl FsCore {
             return false;
         }
         let now = inode.current();
-        if now.attr.mode.is_some() || now.attr.has_xattrs || now.attr.size == 0 {
+        if now.is_public || now.attr.mode.is_some() || now.attr.has_xattrs || now.attr.size == 0 {
             return false;
         }
-        let content = now.id(self.source.id());
-        if !inode.is_public(content) && self.source.peers().is_public(content) {
-            inode.set_public(content);
+        let is_public = self.source.peers().is_public(now.id(self.source.id()));
+        if is_public {
+            inode.set_public(&now.node());
         }
-        !inode.is_public(content)
+        !is_public
     }
 
     /// Returns the ACLs that enforce the stored mode of `inode`, for a request of `thread`.
     pub(crate) async fn hidden_acls(&self, inode: &Arc<Inode>, thread: u32) -> Result<Acls> {
-        let now = inode.current();
-        let content = now.id(self.source.id());
-        let node = now.node();
+        let node = inode.current().node();
         if let Some(known) = self.meta.acls.get(&node, None).filter(|known| known.access.is_some()) {
             return Ok(known);
         }
@@ -64,7 +62,7 @@ impl FsCore {
             stored => stored?.attr,
         };
         if stored.is_public() {
-            inode.set_public(content);
+            inode.set_public(&node);
             return Ok(Acls::default());
         }
         let own = if stored.has_xattrs { self.source.acls(&node.locator).await?.access } else { None };
