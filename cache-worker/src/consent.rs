@@ -75,6 +75,8 @@ pub(crate) struct Consents {
     asking: Mutex<HashMap<ContentId, Arc<OnceCell<()>>>>,
     /// Until when some worker has the turn to ask the store.
     turns: Mutex<Recent<ContentId, Instant>>,
+    /// What the store has refused. Waiting for another worker's turn would only delay the error.
+    refused: Mutex<Recent<ContentId, ()>>,
     added: Notify,
     neighbours: Arc<OnceLock<Arc<Neighbours>>>,
     tasks: TaskGroup,
@@ -86,6 +88,7 @@ impl Consents {
             given: Mutex::new(Recent::new(GENERATION)),
             asking: Mutex::default(),
             turns: Mutex::new(Recent::new(GENERATION / 16)),
+            refused: Mutex::new(Recent::new(GENERATION / 16)),
             added: Notify::new(),
             neighbours,
             tasks,
@@ -213,6 +216,12 @@ impl Consents {
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let Some(token) = token.filter(|token| !self.holds(*token, &probe)) else { return Ok(()) };
+        if self.refused.lock().get(&token.id).is_some() {
+            probe().await?;
+            self.refused.lock().remove(&token.id);
+            self.give(token);
+            return Ok(());
+        }
         let question = {
             let mut asking = self.asking.lock();
             asking.retain(|_, question| Arc::strong_count(question) > 1);
@@ -231,7 +240,11 @@ impl Consents {
                 self.add(token.id);
                 return Ok(());
             }
-            probe().await.map(|()| self.give(token))
+            let answer = probe().await;
+            if answer.as_ref().is_err_and(|e| !matches!(e.kind(), Kind::Timeout | Kind::Unavailable)) {
+                self.refused.lock().insert(token.id, ());
+            }
+            answer.map(|()| self.give(token))
         };
         // A refusal may concern only one file, so each waiter then asks for its own.
         question.get_or_try_init(ask).await.copied()

@@ -233,6 +233,8 @@ impl Service {
         if w.pieces.iter().any(Option::is_none) {
             return Err(Error::new(Kind::NotFound, "not in the cache"));
         }
+        // That is a wait for the origin, so the first frame reports it.
+        let mut waiting_since = (!w.has_consent).then(Instant::now);
         if !w.has_consent {
             Box::pin(self.await_consent(&w)).await?;
         }
@@ -249,7 +251,7 @@ impl Service {
         while at < w.end() {
             let offset = segment_range(w.file.size, at).start + w.part_of(at).start as u64;
             let mut run = FrameBuilder::default();
-            let begun = Instant::now();
+            let begun = waiting_since.take().unwrap_or_else(Instant::now);
             let first = &w.pieces[(at - w.first) as usize];
             let refetched = matches!(first, Some(SegmentSource::InFlight { flight, .. }) if flight.refetched);
             let relayed = matches!(first, Some(SegmentSource::InFlight { flight, .. }) if flight.file.is_relayed);
