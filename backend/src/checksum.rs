@@ -240,7 +240,7 @@ impl Verifier {
 }
 
 /// Decodes the hexadecimal form of so many `bytes`.
-pub(crate) fn from_hex(text: &str, bytes: usize) -> Option<Vec<u8>> {
+pub fn from_hex(text: &str, bytes: usize) -> Option<Vec<u8>> {
     let digits = text.chars().map(|digit| digit.to_digit(16)).collect::<Option<Vec<_>>>()?;
     (digits.len() == 2 * bytes).then(|| digits.chunks(2).map(|pair| (pair[0] << 4 | pair[1]) as u8).collect())
 }

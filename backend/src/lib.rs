@@ -23,6 +23,7 @@ mod fault;
 mod file;
 mod hub;
 pub mod limit;
+pub mod locks;
 pub mod mirror;
 pub mod names;
 mod nfs;
@@ -38,6 +39,7 @@ pub mod tree;
 pub mod upload;
 
 pub use connect::connect;
+pub use nfs::is_version_4;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -134,6 +136,17 @@ pub struct FsStats {
     pub total_files: u64,
     /// The number of free inodes, or 0 if unknown.
     pub free_files: u64,
+}
+
+/// What a source has in common with a directory that was reached in another way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Overlap {
+    /// The source's server does not know that directory.
+    None,
+    /// It serves that directory too, but neither lies within the other.
+    SharesServer,
+    /// One of the two directories lies within the other.
+    SharesFiles,
 }
 
 /// Something that a user may be allowed to do with a node.
@@ -256,6 +269,17 @@ pub trait Backend: Send + Sync + 'static {
     /// `dir` itself or an error. Only NFS has this call, because its locators reveal no path.
     async fn parent(&self, _dir: &Bytes) -> Result<Node> {
         Err(efc_common::Error::new(efc_common::Kind::Unsupported, "only NFS finds the parent of a directory"))
+    }
+
+    /// Asks an NFS server about the locator of a directory, which may be from any server.
+    async fn overlap_with(&self, _other: &Bytes) -> Result<Overlap> {
+        Ok(Overlap::None)
+    }
+
+    /// Returns the origin's advisory locks, if it has any. Call [`Backend::root`] first. Processes
+    /// with the same `client` number take over each other's locks.
+    fn lock_server(&self, _client: u128) -> Option<Arc<dyn locks::LockServer>> {
+        None
     }
 
     /// Returns the target of a symbolic link.

@@ -1,7 +1,7 @@
 """Counts the calls of Linux's NFS client in the jobs of seeds.py. It runs in QEMU, with the kernel in argv[1].
 
 One process makes all calls, and waits for each. They are therefore round trips, whatever the emulation costs.
-Version 3 with the default options needs the fewest. Prints the calls for each file as JSON.
+Version 3 with the default options needs the fewest. Prints the calls for each file, or for a whole job, as JSON.
 """
 
 import json
@@ -9,6 +9,8 @@ import os
 import random
 import subprocess
 import sys
+
+from nas_jobs import make_table, scan_twice, write_and_read
 
 START = f"""
 PATH=$PATH:{sys.argv[1]}/usr/sbin
@@ -54,10 +56,13 @@ faces = [f"faces/{person}/{image}.jpg" for person in range(40) for image in rang
 small = sorted(f"old/d{n // 50}/f{n}" for n in range(500))
 write("/run/export", faces, 8000)
 write("/run/export", small, 4096)
+make_table("/run/export")
 # One of four hosts reads a different quarter in each epoch. Its page cache keeps the first.
 quarters = [name for seed in (1, 2) for name in random.Random(seed).sample(faces, len(faces) // 4)]
 print(json.dumps({
     "faces": calls_of(lambda: read(quarters)) / len(quarters),
     "write": calls_of(lambda: write("/run/nas/new", small, 4096)) / len(small),
     "read": calls_of(lambda: read(small * 2)) / len(small),
+    "sqlite": calls_of(lambda: scan_twice("/run/nas")),
+    "readback": calls_of(lambda: write_and_read("/run/nas")),
 }))

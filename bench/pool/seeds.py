@@ -16,6 +16,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from hosts import EFC, HUB, TOOLS, Host, KiB, MiB, admin, cluster, each, gaps, quantile, sh, timed
+from nas_jobs import make_table, scan_twice, write_and_read
 
 EXPERIMENTS = {}
 HERE = os.path.dirname(os.path.abspath(__file__))
@@ -189,6 +190,29 @@ def faces():
     floor = theirs * reads_of_each * NAS_MS / 1000
     result(f"seconds at {NAS_MS} ms; the peer's are only its round trips, without CPU time", near, peer=floor)
     result("seconds with prefetch=off", without_prefetch)
+
+
+@experiment
+def nasjobs():
+    (host,) = cluster(count=1)
+    nas = Nas({})
+    make_table("/run/export")
+    time.sleep(3)
+    setting("SQLite scans 4 MiB twice, and 8 MiB are written and read back; the peer is Linux's NFS client")
+
+    def seconds(job, latency_ms):
+        origin = nas.at(latency_ms)
+        host.mount(origin, "rw")
+        start = time.monotonic()
+        job(host.path(origin, ""))
+        return time.monotonic() - start
+
+    theirs = kernel_calls()
+    # The jobs have few round trips, so only a long one stands out from their CPU time.
+    far_ms = 10 * PROBE_MS
+    for name, job in ("sqlite", scan_twice), ("readback", write_and_read):
+        waits = max(seconds(job, NAS_MS + far_ms) - seconds(job, NAS_MS), 0) * 1000 / far_ms
+        result(f"{name}: round trips; the peer's are all its calls, some of them parallel", waits, peer=theirs[name])
 
 
 @experiment

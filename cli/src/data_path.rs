@@ -309,7 +309,12 @@ async fn sources_of_mount(mountpoint: &Path, context: &Context, store: &StoreArg
         _ => None,
     };
     let snapshot = mount.snapshot.and_then(|shown| Some(shown.rsplit_once('@')?.1.into()));
-    Ok(Sources { places: resolved.tree.into_submounts(), dataset, snapshot, consistency: resolved.consistency })
+    let mut places = resolved.tree.into_submounts();
+    // The cache knows a file by its handle, which depends on the version.
+    for place in places.iter_mut().filter(|place| mount.nfs4.contains(&place.mounted.spec.url())) {
+        place.mounted.spec.options.entry("vers".into()).or_insert_with(|| "4".into());
+    }
+    Ok(Sources { places, dataset, snapshot, consistency: resolved.consistency })
 }
 
 impl DataPath {

@@ -57,6 +57,8 @@ pub struct MasterClient {
     deadline: Duration,
     /// See [`efc_proto::owner`].
     owner_key: u128,
+    /// The NFS export that its sessions use.
+    export: String,
 }
 
 struct MasterClientState {
@@ -87,7 +89,12 @@ impl MasterClient {
             endpoint(a)?;
         }
         let shared = MasterClientState { seeds, trust: trust.clone(), known: Mutex::default() };
-        Ok(MasterClient { shared: Arc::new(shared), deadline: CALL_TIMEOUT, owner_key: rand::random() })
+        Ok(MasterClient {
+            shared: Arc::new(shared),
+            deadline: CALL_TIMEOUT,
+            owner_key: rand::random(),
+            export: String::new(),
+        })
     }
 
     /// Returns this client's certificate and trusted authority.
@@ -103,6 +110,21 @@ impl MasterClient {
     /// Returns a client that owns the sessions of `owner_key`. By default, the key is random.
     pub fn with_owner_key(self, owner_key: u128) -> Self {
         MasterClient { owner_key, ..self }
+    }
+
+    /// Returns a client whose sessions use an `export` that it has joined.
+    pub fn with_export(self, export: String) -> Self {
+        MasterClient { export, ..self }
+    }
+
+    /// Returns the NFS exports in use that are not among those `compared`. If there are none,
+    /// others see `export` from now on.
+    ///
+    /// # Errors
+    /// Fails if no leader replies.
+    pub async fn join_export(&self, export: String, compared: Vec<String>) -> Result<Vec<String>> {
+        let request = efc_proto::control::JoinExportRequest { export, compared };
+        Ok(self.call(Route::Leader, &request, |mut c, r| async move { c.join_export(r).await }).await?.others)
     }
 
     /// Returns the key that owns this client's replica sets. It is of no use at the masters.
@@ -278,8 +300,14 @@ impl MasterClient {
         leases: bool,
     ) -> Result<OpenSessionReply> {
         let (resume, incarnation) = resume.map_or((0, 0), |(s, i)| (s.0, i.0));
-        let request =
-            OpenSessionRequest { client: client.into(), dataset: dataset.into(), resume, incarnation, leases };
+        let request = OpenSessionRequest {
+            client: client.into(),
+            dataset: dataset.into(),
+            resume,
+            incarnation,
+            leases,
+            export: self.export.clone(),
+        };
         self.call(Route::Leader, &request, |mut c, r| async move { c.open_session(r).await }).await
     }
 

@@ -2,9 +2,9 @@
 //! exchange about them.
 //!
 //! The protocol sends states instead of operations. Each [`LockState`] replaces the previous one
-//! for the same owner and file. Messages can therefore be lost or repeated safely, and unlocking
-//! needs no message of its own. `vfs/src/lock.rs` requests locks, and `master/src/lock.rs`
-//! grants them.
+//! for the same owner and file, wherever it may have changed since the last acknowledgement.
+//! Messages can therefore be lost or repeated safely, and unlocking needs no message of its own.
+//! `vfs/src/lock.rs` requests locks, and `master/src/lock.rs` grants them.
 //!
 //! All locks behave like POSIX record locks (IEEE Std 1003.1, `fcntl`), so a new lock replaces the
 //! same owner's locks in its range. As on NFS, `flock` is a lock on the whole file.
@@ -19,6 +19,8 @@ use std::ops::Range;
 pub const LOCK_FILE_BYTES_MAX: usize = 4096 + 16;
 /// The maximum number of locked ranges and requests per owner and file.
 pub const LOCKS_MAX: usize = 4096;
+/// The maximum number of [`LockState::spans`].
+pub const SPANS_MAX: usize = 64;
 
 /// Identifies a lockable file. It consists of the source id followed by a stable identity of the
 /// file.
@@ -83,6 +85,14 @@ pub struct Lock {
 }
 
 impl Lock {
+    /// All bytes of a file.
+    pub const WHOLE: Lock = Lock::span(0, u64::MAX);
+
+    /// Returns the bytes `start..=end`, in the form that selects locks of either mode unchanged.
+    pub const fn span(start: u64, end: u64) -> Lock {
+        Lock { start, end, exclusive: true }
+    }
+
     /// Returns whether the two locks would conflict if they had different owners.
     pub fn conflicts(&self, other: &Lock) -> bool {
         (self.exclusive || other.exclusive) && self.start <= other.end && other.start <= self.end
@@ -94,7 +104,30 @@ impl Lock {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LockSet(Vec<Lock>);
 
+impl FromIterator<Lock> for LockSet {
+    fn from_iter<I: IntoIterator<Item = Lock>>(locks: I) -> LockSet {
+        let mut set = LockSet::default();
+        set.replace(&[], locks);
+        set
+    }
+}
+
 impl LockSet {
+    /// Unlocks all of `spans`, and then adds `locks`.
+    pub fn replace(&mut self, spans: &[Lock], locks: impl IntoIterator<Item = Lock>) {
+        for span in spans {
+            self.clear(span.start, span.end);
+        }
+        for lock in locks {
+            self.set(lock);
+        }
+    }
+
+    /// Returns what this set has of the bytes of `spans`.
+    pub fn within(&self, spans: &[Lock]) -> Vec<Lock> {
+        spans.iter().flat_map(|span| self.parts_of(Lock::span(span.start, span.end))).collect()
+    }
+
     /// Returns the locks in order of their offsets.
     pub fn locks(&self) -> &[Lock] {
         &self.0
@@ -217,6 +250,8 @@ pub struct LockState {
     pub pid: u32,
     /// Increases with each new state for this owner and file.
     pub version: u64,
+    /// The ranges that `held` describes, or `None` for the whole file. The others are unchanged.
+    pub spans: Option<Vec<Lock>>,
     /// The locks that the owner holds, as far as the session knows.
     pub held: Vec<Lock>,
     /// The owner's pending requests.
@@ -252,6 +287,8 @@ pub enum LockNotice {
         owner: LockOwner,
         /// The version of the state.
         version: u64,
+        /// Whether this master understands [`LockState::spans`].
+        takes_spans: bool,
     },
     /// The leader has decided a lock request.
     Resolved {

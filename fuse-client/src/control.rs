@@ -356,6 +356,8 @@ pub struct RunningMount {
     pub options: Vec<String>,
     /// The addresses of the masters, which may be embedded.
     pub masters: Vec<String>,
+    /// The URLs of the sources that it reaches over NFSv4.
+    pub nfs4: Vec<String>,
     /// See [`efc_source::review`].
     pub doubts: Vec<String>,
 }

@@ -336,6 +336,7 @@ impl ControlHandler {
                 "snapshot": self.snapshot().0,
                 "masters": self.masters,
                 "options": self.telemetry.option_texts(),
+                "nfs4": Vec::from_iter(self.sources.all().iter().filter(|(_, s)| s.is_nfs4()).map(|(_, s)| &s.url)),
                 "doubts": self.doubts,
                 "uptime_s": self.started.elapsed().as_secs(),
                 "version": env!("CARGO_PKG_VERSION"),

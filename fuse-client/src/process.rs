@@ -255,7 +255,7 @@ impl MountStartup<'_> {
             passthrough: relay.is_none()
                 && rustix::process::geteuid().is_root()
                 && all.iter().any(|(_, source)| source.vfs.may_pass_through()),
-            locks: has_leases,
+            locks: has_leases || !all.is_empty() && all.iter().all(|(_, source)| source.vfs.takes_locks()),
             default_permissions: options.default_permissions,
             relay,
             delays_unmount: options.writeback,

@@ -322,6 +322,7 @@ mod tests {
                 incarnation: Incarnation(0),
                 lease_ms,
                 owner: String::new(),
+                export: String::new(),
             });
         }
         // Without any heartbeat, the grace period starts at the first check.

@@ -1,6 +1,6 @@
 //! The leader's table of advisory locks. It does no I/O and reads no clock.
 //!
-//! A session (a mount) sends the complete lock state of one owner on one file, as described in
+//! A session (a mount) sends the lock state of one owner on one file, as described in
 //! [`efc_common::lock`]. An *owner* is a process or an open file. The lease server passes the state
 //! to [`LockTable::update`] and delivers the resulting notices.
 //!
@@ -49,11 +49,20 @@ struct OwnerLocks {
 }
 
 impl OwnerLocks {
-    fn recompute_effective(&mut self) {
-        self.effective = self.held.clone();
-        for (_, lock) in &self.granted {
-            self.effective.set(*lock);
-        }
+    /// Applies a state whose `held` describes `spans`, and returns whether `effective` is the same.
+    fn update(&mut self, spans: Vec<Lock>, held: Vec<Lock>, wanted: &BTreeSet<u64>) -> bool {
+        let granted = Vec::from_iter(self.granted.iter().map(|(_, lock)| *lock));
+        // Others may share what a grant has made shared, even if its request is cancelled.
+        let lowered = Vec::from_iter(granted.iter().flat_map(|lock| self.held.parts_of(*lock)));
+        self.held.replace(&[], lowered);
+        self.held.replace(&spans, held);
+        self.granted.retain(|(id, _)| wanted.contains(id));
+        self.waits.retain(|want| wanted.contains(&want.id));
+        let touched = LockSet::from_iter(spans.iter().chain(&granted).map(|lock| Lock::span(lock.start, lock.end)));
+        let before = self.effective.within(touched.locks());
+        let now = self.held.within(touched.locks()).into_iter().chain(self.granted.iter().map(|(_, lock)| *lock));
+        self.effective.replace(touched.locks(), now);
+        self.effective.within(touched.locks()) == before
     }
 
     fn is_empty(&self) -> bool {
@@ -144,30 +153,22 @@ impl LockTable {
     /// During the reclaim, the table accepts every lock that the session reports as held. After
     /// that, it accepts only the byte ranges that it has already recorded for this owner.
     pub(crate) fn update(&mut self, session: SessionId, state: LockState, out: Outbox<'_>) {
-        let LockState { file: name, owner, pid, version, held, wants } = state;
+        let LockState { file: name, owner, pid, version, spans, held, wants } = state;
         let who = (session, owner);
         let file = self.files.entry(name.clone()).or_default();
         let owned = file.owners.entry(who).or_default();
         let before = owned.entries();
-        let had = owned.effective.clone();
         let known = match self.open {
             true => held.into_iter().flat_map(|l| owned.effective.parts_of(l)).collect(),
             false => held,
         };
         owned.pid = pid;
         owned.unclaimed = false;
-        owned.held = LockSet::default();
-        for l in known {
-            owned.held.set(l);
-        }
         let wanted: BTreeSet<u64> = wants.iter().map(|want| want.id).collect();
-        owned.granted.retain(|(id, _)| wanted.contains(id));
-        owned.waits.retain(|want| wanted.contains(&want.id));
-        owned.recompute_effective();
+        let is_same = owned.update(spans.unwrap_or_else(|| vec![Lock::WHOLE]), known, &wanted);
         let waits: BTreeSet<u64> = owned.waits.iter().map(|w| w.id).collect();
         let granted: BTreeSet<u64> = owned.granted.iter().map(|(id, _)| *id).collect();
         let after = owned.entries();
-        let is_same = owned.effective == had;
         let sum = self.entries.entry(session).or_default();
         *sum = *sum + after - before;
         self.by_owner.entry(who).or_default().insert(name.clone());
@@ -181,7 +182,7 @@ impl LockTable {
                 self.handle_request(&name, who, want, out);
             }
         }
-        out.push((session, LockNotice::Acknowledged { file: name.clone(), owner, version }));
+        out.push((session, LockNotice::Acknowledged { file: name.clone(), owner, version, takes_spans: true }));
         if !is_repeated {
             self.progress(&name, out);
         }
@@ -416,7 +417,7 @@ mod tests {
         fn state(&self, s: u64, f: u8) -> LockState {
             let (held, wants) = self.known.get(&(s, f)).cloned().unwrap_or_default();
             let held = held.locks().to_vec();
-            LockState { file: file(f), owner: LockOwner(s), pid: s as u32, version: 1, held, wants }
+            LockState { file: file(f), owner: LockOwner(s), pid: s as u32, version: 1, spans: None, held, wants }
         }
 
         fn send_state(&mut self, s: u64, f: u8) {
@@ -656,6 +657,34 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn partial_states_lead_to_the_same_table_as_whole_ones(steps in vec((0u64..12, 0u64..12, 0u8..4), 1..40)) {
+            let (mut whole, mut partial) = (Sim::new(), Sim::new());
+            let mut changed = Vec::new();
+            for (id, (a, b, what)) in (1..).zip(steps) {
+                let l = lock(a.min(b), a.max(b), what == 0);
+                let held = &mut whole.known.entry((1, 0)).or_default().0;
+                let mut wants = vec![LockRequest { id, lock: l, wait_mode: WaitMode::Try }];
+                if what == 2 {
+                    held.clear(l.start, l.end);
+                    changed.push(l);
+                    wants.clear();
+                }
+                let within = held.within(&changed);
+                let state = LockState { wants, ..whole.state(1, 0) };
+                let part = LockState { spans: Some(std::mem::take(&mut changed)), held: within, ..state.clone() };
+                whole.table.update(SessionId(1), state, &mut Vec::new());
+                partial.table.update(SessionId(1), part, &mut Vec::new());
+                // The last kind of request is cancelled before its grant arrives.
+                if what < 2 {
+                    whole.known.entry((1, 0)).or_default().0.set(l);
+                    changed.push(l);
+                }
+                let of = |sim: &Sim| Some(sim.table.files.get(&file(0))?.owners.values().next()?.effective.clone());
+                prop_assert_eq!(of(&whole), of(&partial));
+            }
+        }
+
         #[test]
         fn held_locks_never_conflict_and_requests_only_wait_for_conflicts(
             steps in vec((1u64..5, 0u8..2, 0u64..8, 0u64..8, any::<bool>(), 0u8..10), 1..60)

@@ -121,6 +121,8 @@ pub const RULES: &[Rule] = rules! {
     // Mounts report their usage, and administrators submit recounts. The reply leaves out the
     // volumes outside a tenant's datasets, and its reports on them do not count.
     "Cluster/UseVolumes",     &[Admin, Client, Tenant];
+    // The reply has the handles of other mounts' directories.
+    "Cluster/JoinExport",     &[Admin, Client];
     "Cluster/OpenSession",    MOUNT, |r: OpenSessionRequest| opening(r);
     "Cluster/KeepSession",    MOUNT, |r: SessionRef| [Session(r.session)];
     "Cluster/CloseSession",   MOUNT, |r: SessionRef| [Session(r.session)];
@@ -156,7 +158,8 @@ fn departure(r: WorkerRef) -> impl Iterator<Item = Need> {
 fn opening(r: OpenSessionRequest) -> impl Iterator<Item = Need> {
     let leases =
         r.leases.then_some(RoleFor(&[Admin, Client], "a tenant cannot use leases: mount with consistency=ttl=60"));
-    [OwnerKey, Dataset(split(&r.dataset).0.into())].into_iter().chain(leases).chain([Session(r.resume)])
+    let export = (!r.export.is_empty()).then_some(RoleFor(&[Admin, Client], "a tenant joins no export"));
+    [OwnerKey, Dataset(split(&r.dataset).0.into())].into_iter().chain(leases).chain(export).chain([Session(r.resume)])
 }
 
 /// A mount's key is part of its id on the dashboard, so nobody else can report as that mount.

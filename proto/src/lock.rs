@@ -7,7 +7,9 @@ use crate::control;
 use crate::convert::{corrupt, detached, required};
 use control::lease_server_message::Kind as ServerMessageKind;
 use efc_common::Result;
-use efc_common::lock::{LOCKS_MAX, Lock, LockFile, LockNotice, LockOwner, LockRequest, LockState, Verdict, WaitMode};
+use efc_common::lock::{
+    LOCKS_MAX, Lock, LockFile, LockNotice, LockOwner, LockRequest, LockState, SPANS_MAX, Verdict, WaitMode,
+};
 
 fn range_out(l: &Lock) -> control::LockRange {
     control::LockRange { start: l.start, end: l.end, exclusive: l.exclusive }
@@ -46,6 +48,8 @@ pub fn state_out(s: &LockState) -> control::LockState {
         owner: s.owner.0,
         pid: s.pid,
         version: s.version,
+        is_partial: s.spans.is_some(),
+        spans: s.spans.iter().flatten().map(range_out).collect(),
         held: s.held.iter().map(range_out).collect(),
         requests: s.wants.iter().map(request_out).collect(),
     }
@@ -56,7 +60,7 @@ pub fn state_out(s: &LockState) -> control::LockState {
 /// # Errors
 /// Returns [`efc_common::Kind::Corrupt`] if there are too many locks or one of them is invalid.
 pub fn state_in(s: control::LockState) -> Result<LockState> {
-    if s.held.len() > LOCKS_MAX || s.requests.len() > LOCKS_MAX {
+    if s.held.len().max(s.requests.len()) > LOCKS_MAX || s.spans.len() > SPANS_MAX {
         return corrupt("too many locks for one owner");
     }
     Ok(LockState {
@@ -64,6 +68,7 @@ pub fn state_in(s: control::LockState) -> Result<LockState> {
         owner: LockOwner(s.owner),
         pid: s.pid,
         version: s.version,
+        spans: s.is_partial.then(|| s.spans.into_iter().map(range_in).collect()).transpose()?,
         held: s.held.into_iter().map(range_in).collect::<Result<_>>()?,
         wants: s.requests.into_iter().map(request_in).collect::<Result<_>>()?,
     })
@@ -71,11 +76,14 @@ pub fn state_in(s: control::LockState) -> Result<LockState> {
 
 pub(crate) fn notice_out(notice: &LockNotice) -> ServerMessageKind {
     match notice {
-        LockNotice::Acknowledged { file, owner, version } => ServerMessageKind::LockAck(control::LockAck {
-            file: file.as_bytes().clone(),
-            owner: owner.0,
-            version: *version,
-        }),
+        LockNotice::Acknowledged { file, owner, version, takes_spans } => {
+            ServerMessageKind::LockAck(control::LockAck {
+                file: file.as_bytes().clone(),
+                owner: owner.0,
+                version: *version,
+                takes_spans: *takes_spans,
+            })
+        }
         LockNotice::Resolved { file, owner, id, verdict } => {
             let (code, by, pid) = match verdict {
                 Verdict::Granted => (control::LockVerdict::Granted, None, 0),
@@ -102,6 +110,7 @@ pub(crate) fn ack_in(h: control::LockAck) -> Result<LockNotice> {
         file: LockFile::from_bytes(detached(&h.file))?,
         owner: LockOwner(h.owner),
         version: h.version,
+        takes_spans: h.takes_spans,
     })
 }
 
@@ -152,6 +161,7 @@ pub(crate) mod tests {
                 owner: LockOwner(owner),
                 pid,
                 version,
+                spans: version.is_multiple_of(2).then(|| held.clone()),
                 held,
                 wants,
             },
@@ -169,7 +179,8 @@ pub(crate) mod tests {
             (file(), any::<(u64, u64)>()).prop_map(|(file, (o, version))| LockNotice::Acknowledged {
                 file,
                 owner: LockOwner(o),
-                version
+                version,
+                takes_spans: o.is_multiple_of(2)
             }),
             (file(), any::<(u64, u64)>(), verdict).prop_map(|(file, (o, id), verdict)| LockNotice::Resolved {
                 file,

@@ -8,9 +8,18 @@ use efc_client::ring::RingWatch;
 use efc_client::wire::Identity;
 use efc_common::Result;
 use efc_common::node::Node;
+use efc_common::source::SourceSpec;
 use std::sync::Arc;
 
 const FOR_EVER: &str = "3650d";
+
+/// Returns how a mount reaches its origin. Workers keep the usual limit for retries. When they give
+/// up, the mount reads for itself.
+fn for_mount(spec: &SourceSpec) -> SourceSpec {
+    let mut own = spec.clone();
+    own.options.extend(spec.is_hard().then(|| ("retry_timeout".into(), FOR_EVER.into())));
+    own
+}
 
 /// A source that is connected to its origin.
 pub struct ConnectedSource {
@@ -38,9 +47,7 @@ impl ConnectedSource {
     /// # Errors
     /// Fails if an option or credential is invalid, or with the origin's error.
     pub async fn new(mounted: ResolvedSource, options: &MountOptions, resumes: bool) -> Result<ConnectedSource> {
-        // Workers keep the usual limit. When they give up, this process reads for itself.
-        let mut own = mounted.spec.clone();
-        own.options.extend(own.is_hard().then(|| ("retry_timeout".into(), FOR_EVER.into())));
+        let own = for_mount(&mounted.spec);
         let origin = connect_counted(&own, mounted.keys.as_ref()).await?;
         if resumes && let Some(signer) = &origin.signer {
             signer.assume_accepted();
@@ -48,6 +55,16 @@ impl ConnectedSource {
         let is_frozen = options.snapshot.is_some() || own.named_commit().is_some();
         let root = if is_frozen { None } else { Some(origin.backend.root().await?) };
         ConnectedSource { mounted, origin, root }.with_keys().await
+    }
+
+    /// Connects to an NFS export again, in another major `version`. Workers follow its locators.
+    pub(crate) async fn switch_version(&mut self, version: &str) -> Result<()> {
+        let mut own = for_mount(&self.mounted.spec);
+        own.options.insert("vers".into(), version.into());
+        let origin = connect_counted(&own, None).await?;
+        self.root = Some(origin.backend.root().await?);
+        self.origin = origin;
+        Ok(())
     }
 
     async fn with_keys(mut self) -> Result<ConnectedSource> {

@@ -19,6 +19,7 @@ pub mod cluster;
 mod connected;
 pub mod dirs;
 pub mod embedded;
+mod export;
 pub mod live;
 pub mod options;
 pub mod program;

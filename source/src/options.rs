@@ -159,6 +159,10 @@ pub struct MountOptions {
     pub workers_only: bool,
     /// One of the options that only an NFS source takes, if there is any.
     pub(crate) nfs_option: Option<String>,
+    /// Whether locks may stay on this host if the NAS cannot keep them (`nolock`, `local_lock`).
+    pub(crate) allows_local_locks: bool,
+    /// Whether a mount without a cluster relies on the TTL at `open` too (`nocto`).
+    pub(crate) skips_cto: bool,
     /// The names of the options that were given, apart from those of the source.
     pub given: BTreeSet<&'static str>,
     /// Options of the source.
@@ -301,7 +305,8 @@ impl MountOptions {
     /// # Errors
     /// Returns [`Kind::Invalid`] with the name of the invalid option and how to fix it.
     pub fn parse(texts: &[String], who: (u32, u32)) -> Result<Self> {
-        let nfs::Translation { options, example: nfs_option } = nfs::translate(split(texts))?;
+        let nfs::Translation { options, example: nfs_option, allows_local_locks, skips_cto } =
+            nfs::translate(split(texts))?;
         let tenth = memory_limit_bytes() / 10;
         let mut m = MountOptions {
             consistency: None,
@@ -356,6 +361,8 @@ impl MountOptions {
             is_sync: false,
             acls: true,
             nfs_option,
+            allows_local_locks,
+            skips_cto,
             given: BTreeSet::new(),
             source: BTreeMap::new(),
         };
@@ -391,6 +398,11 @@ impl MountOptions {
             (false, Some(v)) => self.set_value(name, &v).map_err(|e| invalid(name, e.message()))?,
         }
         Ok(())
+    }
+
+    /// Returns whether the source is spelled as for the kernel's NFS client, `server:/export`.
+    pub(crate) fn replaces_kernel_client(&self) -> bool {
+        self.fsname.as_ref().is_some_and(|name| name.contains(":/") && !name.contains("://"))
     }
 
     /// Returns the directory that holds the data of dirty files.

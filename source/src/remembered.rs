@@ -13,6 +13,7 @@ use efc_proto::control::{Dataset, Snapshot};
 use parking_lot::Mutex;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -27,6 +28,9 @@ struct Answers {
     snapshot: Option<Vec<u8>>,
     /// The mount's key, which also stays with any masters. See [`efc_proto::owner`].
     owner_key: Option<u128>,
+    /// How the mount uses each NFS source, by its URL. See `export.rs`.
+    #[serde(default)]
+    exports: BTreeMap<String, String>,
 }
 
 /// The masters' latest answers to this mount. The default value knows and keeps nothing.
@@ -77,6 +81,17 @@ impl Remembered {
     pub(crate) fn keep_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
         let mut answers = self.answers.lock();
         answers.snapshot = Some(snapshot.encode_to_vec());
+        self.save(&answers)
+    }
+
+    pub(crate) fn export(&self, url: &str) -> Option<String> {
+        self.answers.lock().exports.get(url).cloned()
+    }
+
+    /// Gives the supervisor the export that every successor must use.
+    pub(crate) fn keep_export(&self, url: String, export: String) -> Result<()> {
+        let mut answers = self.answers.lock();
+        answers.exports.insert(url, export);
         self.save(&answers)
     }
 

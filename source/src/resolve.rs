@@ -144,6 +144,10 @@ pub async fn resolve(source: &SourceArg, options: &MountOptions, remembered: &Re
         mounted.spec.allow_old_versions();
     }
     let tenant = trust.own().filter(|own| own.is_tenant());
+    // The kernel's client is close-to-open. A writable mount has leases too, for its own changes.
+    if options.replaces_kernel_client() && options.masters.is_empty() && !read_write && !options.skips_cto {
+        offered = Some(Consistency::CloseToOpen(Consistency::default().ttl()));
+    }
     let consistency = options.consistency.unwrap_or(default_consistency(offered, read_write, tenant.is_some()));
     let consistency = options.ttl_max.map_or(consistency, |ttl| consistency.with_ttl(ttl));
     let has_leases = consistency.is_strict() || tenant.is_none() && follows_cluster(options, consistency);

@@ -5,6 +5,7 @@
 
 use crate::ConnectedSource;
 use crate::cluster::{ClusterLink, MountCluster};
+use crate::export;
 use crate::live::{LiveOptions, LiveTargets};
 use crate::resolve::{Resolved, default_consistency, follows_cluster, resolve};
 use crate::snapshot::MountedSnapshot;
@@ -12,6 +13,7 @@ use crate::spec::{MountSpec, Submount};
 use efc_backend::DynBackend;
 use efc_backend::connect::Connected;
 use efc_client::peers::Peers;
+use efc_common::id::ContentId;
 use efc_common::node::{Attr, Node};
 use efc_common::policy::Consistency;
 use efc_common::source::{SourceKind, SourceSpec};
@@ -45,6 +47,13 @@ pub struct SourceUser<'a> {
 }
 
 impl SourceUser<'_> {
+    /// Returns a number that only this source of this mount has, in all of its processes.
+    fn lock_client(&self) -> u128 {
+        let key = self.cluster.remembered.owner_key().to_le_bytes();
+        let place = self.mountpoint.strip_prefix(&self.spec.mountpoint).unwrap_or(self.mountpoint);
+        u128::from_le_bytes(ContentId::of(&[b"locks", &key, place.as_os_str().as_encoded_bytes()]).0)
+    }
+
     fn config(&self, kind: SourceKind) -> Config {
         let options = &self.spec.options;
         // An embedded cluster has no other mounts and no volumes. Tenants get no leases.
@@ -53,7 +62,15 @@ impl SourceUser<'_> {
         let own = self.cluster.trust.own();
         let is_tenant = own.as_ref().is_some_and(|own| own.is_tenant());
         let follows = follows_cluster(options, self.consistency);
+        let is_live_nas = revalidates_sooner && options.snapshot.is_none();
+        let has_cluster_locks = is_shared && (self.consistency.is_strict() || follows && !is_tenant);
+        let is_alone = !is_shared && self.consistency.is_strict() && !options.skips_cto;
+        let is_close_to_open = matches!(self.consistency, Consistency::CloseToOpen(_));
         let config = Config {
+            asks_at_open: is_live_nas && (is_alone && options.read_write || is_close_to_open),
+            lock_client: is_live_nas.then(|| self.lock_client()),
+            needs_lock_server: is_live_nas && !has_cluster_locks && !options.allows_local_locks,
+            lease_space: None,
             consistency: self.consistency,
             outlasts_masters: false,
             // Only a cluster with certificates has tenants.
@@ -125,19 +142,21 @@ impl RunningSource {
 
     async fn start_with(
         user: SourceUser<'_>,
-        source: ConnectedSource,
+        mut source: ConnectedSource,
         mut failover: Option<Failover>,
         tasks: TaskGroup,
     ) -> Result<Self> {
         let kind = source.mounted.spec.kind;
         let url = source.mounted.spec.url();
         let options = &user.spec.options;
-        let config = user.config(kind);
         let is_successor = failover.as_ref().is_some_and(|f| f.inherited.nodes.is_some());
+        let export = export::settle(&mut source, user.cluster, options, is_successor).await?;
+        let config = Config { lease_space: export.as_ref().map(|export| export.lease_space), ..user.config(kind) };
         let resumes = is_successor && !config.needs_masters();
         let locations = config.location_bytes();
-        let cluster =
+        let mut cluster =
             ClusterLink::new(user.cluster, options, &source, user.shown_path, locations, resumes, &tasks).await?;
+        cluster.master = cluster.master.with_export(export.map_or_default(|export| export.to_string()));
         let ConnectedSource { mounted, origin, root } = source;
         let snapshot = match &options.snapshot {
             Some(wanted) => {
@@ -231,6 +250,11 @@ impl RunningSource {
             }
         }
         Ok(started)
+    }
+
+    /// Returns whether this is an NFS export that is used over version 4.
+    pub fn is_nfs4(&self) -> bool {
+        self.kind.is_nas() && efc_backend::is_version_4(&self.vfs.root().locator)
     }
 
     /// Returns the name of the dataset, or the URL of the source.

@@ -35,6 +35,8 @@ pub struct GaneshaOptions {
     pub kerberos: bool,
     /// Whether NFSv4 names owners, in the domain `efc.test`, and refuses numbers.
     pub names_owners: bool,
+    /// Further settings of the export, such as `DisableReaddirPlus = true;`.
+    pub more: &'static str,
 }
 
 /// A running nfs-ganesha server. It stops on drop.
@@ -191,6 +193,7 @@ fn config(export: &Path, state: &Path, ports: [&Port; 4], options: &GaneshaOptio
     let (named, numeric) = (options.names_owners, !options.names_owners);
     let bind = if options.everywhere { "0.0.0.0" } else { "127.0.0.1" };
     let (export, state) = (export.display(), state.display());
+    let more = options.more;
     format!(
         r#"NFS_CORE_PARAM {{
   Protocols = {protocols};
@@ -210,7 +213,7 @@ MDCACHE {{ Entries_HWMark = 200000; }}
 EXPORT {{
   Export_Id = 1; Path = "{export}"; Pseudo = "{export}";
   Access_Type = {access}; Squash = {squash}; SecType = {security}; Protocols = {protocols}; Transports = TCP;
-  Attr_Expiration_Time = 0;
+  Attr_Expiration_Time = 0; {more}
   FSAL {{ Name = VFS; }}
 }}
 LOG {{ Default_Log_Level = EVENT; COMPONENTS {{ FSAL = INFO; }} }}

@@ -37,6 +37,15 @@ pub struct Config {
     /// Whether a strict read-only file system relies on the TTL while the masters are away.
     /// Otherwise it waits for them.
     pub outlasts_masters: bool,
+    /// Whether it asks a NAS at each open and listing, because other hosts share no leases with it.
+    pub asks_at_open: bool,
+    /// The number by which a NAS that keeps locks knows this mount and its successors. With `None`,
+    /// it is not asked.
+    pub lock_client: Option<u128>,
+    /// Whether locks are refused unless the origin keeps them.
+    pub needs_lock_server: bool,
+    /// The id of the origin in leases and locks, if other mounts know it under another name.
+    pub lease_space: Option<SourceId>,
     /// Whether it reports its changes to the masters, for the tenants that watch them.
     pub tells_changes: bool,
     /// Whether it polls for such reports. One that is no tenant gets only those of tenants.
@@ -98,6 +107,10 @@ impl Default for Config {
         Config {
             consistency: Consistency::default(),
             outlasts_masters: false,
+            asks_at_open: false,
+            lock_client: None,
+            needs_lock_server: false,
+            lease_space: None,
             tells_changes: false,
             watches_changes: false,
             ttl_min: Duration::MAX,
@@ -252,6 +265,11 @@ impl MemoryShares {
         let attributes = memory / ATTRIBUTE_SHARE;
         let read = memory - listings - names - attributes - locations - staged;
         MemoryShares { listings, names, attributes, locations, staged, read }
+    }
+
+    /// Returns the memory for copies of what programs have just written to a NAS.
+    pub(crate) fn written(self) -> u64 {
+        self.staged / 4
     }
 
     /// Divides `attributes` among the attribute cache, the origin's client and links' targets.

@@ -36,6 +36,7 @@
 //! 17   number u64                           the NAS has that change, or it was given up
 //! 18   number, start, end u64               only the dirty file's upload has this range
 //! 19   efc.state.Inode                      an inode that a compaction has copied, with its count
+//! 20   efc.state.Locks                      like 11, for only some spans of the file
 //! 129  efc.state.Name                       the kernel may cache this name as absent
 //! 130  efc.state.DirtyFile.Part             the store has a part of a dirty file, or no longer
 //! 131  (none)                               the kernel was told to send no more OPEN requests
@@ -47,8 +48,10 @@
 //! unknown kinds from 128 up. Any other unknown kind is an error.
 
 use bytes::Bytes;
+use efc_common::lock::{Lock, LockSet, LockState};
 use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
+use efc_proto::lock::{state_in, state_out};
 use efc_proto::state;
 use parking_lot::{Mutex, RecursiveRwLock, RecursiveRwLockReadGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,6 +84,7 @@ const DEFERRED: u8 = 16;
 const SENT: u8 = 17;
 const RELEASED: u8 = 18;
 const COPIED: u8 = 19;
+const LOCKED_PARTLY: u8 = 20;
 /// The first record kind that a reader may skip if it does not know the kind.
 const OPTIONAL: u8 = 128;
 const ABSENT: u8 = 129;
@@ -257,7 +261,8 @@ impl Journal {
 
     /// Records the locks that one owner now holds on one file.
     pub fn locks(&self, locks: &state::Locks) {
-        self.log.lock().message(LOCKED, locks);
+        let is_partial = locks.state.as_ref().is_some_and(|state| state.is_partial);
+        self.log.lock().message(if is_partial { LOCKED_PARTLY } else { LOCKED }, locks);
     }
 
     /// Records the current state of a dirty file.
@@ -431,7 +436,7 @@ struct ReplayState {
     nodes: BTreeMap<u64, (state::Inode, i128)>,
     handles: BTreeMap<u64, state::Handle>,
     silly_renamed: BTreeMap<u64, Vec<state::SillyRenamed>>,
-    locks: BTreeMap<(Vec<u8>, u64), state::Locks>,
+    locks: BTreeMap<(Vec<u8>, u64), (state::Locks, LockState, LockSet)>,
     dirty_files: BTreeMap<u64, state::DirtyFile>,
     deferred: BTreeMap<u64, state::Deferred>,
     absent: BTreeSet<(u64, Bytes)>,
@@ -454,7 +459,7 @@ impl ReplayState {
                     self.silly_renamed.entry(p.node).or_default().push(p);
                 }
                 for l in c.locks {
-                    self.lock(l);
+                    self.lock(l)?;
                 }
                 self.dirty_files.extend(c.dirty_files.into_iter().map(|d| (d.number, d)));
                 self.absent.extend(c.absent.into_iter().map(|at| (at.parent, at.name)));
@@ -496,7 +501,7 @@ impl ReplayState {
                 self.silly_renamed.entry(renamed.node).or_default().push(renamed);
             }
             UNUSED => drop(self.silly_renamed.remove(&take_u64(&mut content)?)),
-            LOCKED => self.lock(decode(content)?),
+            LOCKED | LOCKED_PARTLY => self.lock(decode(content)?)?,
             DIRTY_FILE => {
                 let file: state::DirtyFile = decode(content)?;
                 self.dirty_files.insert(file.number, file);
@@ -543,27 +548,33 @@ impl ReplayState {
         self.dirty_files.get_mut(&number).ok_or_else(|| corrupt("unknown dirty file"))
     }
 
-    fn lock(&mut self, locks: state::Locks) {
-        let Some(state) = &locks.state else { return };
+    fn lock(&mut self, mut locks: state::Locks) -> Result<()> {
+        let Some(state) = locks.state.take() else { return Ok(()) };
         let key = (state.file.to_vec(), state.owner);
-        if state.held.is_empty() {
-            self.locks.remove(&key);
-        } else {
-            self.locks.insert(key, locks);
+        let mut state = state_in(state)?;
+        let mut held = self.locks.remove(&key).map(|(.., held)| held).unwrap_or_default();
+        held.replace(&state.spans.take().unwrap_or_else(|| vec![Lock::WHOLE]), std::mem::take(&mut state.held));
+        if !held.is_empty() || !locks.locator.is_empty() {
+            self.locks.insert(key, (locks, state, held));
         }
+        Ok(())
     }
 
     fn checkpoint(self) -> Result<state::Checkpoint> {
         let format = self.format.ok_or_else(|| corrupt("the snapshot is missing"))?;
         let held = self.nodes.into_values().filter(|(_, lookups)| *lookups > 0);
         let inodes = held.map(|(i, lookups)| state::Inode { lookups: u64::try_from(lookups).unwrap_or(u64::MAX), ..i });
+        let whole = |(locks, state, held): (state::Locks, LockState, LockSet)| state::Locks {
+            state: Some(state_out(&LockState { held: held.locks().to_vec(), ..state })),
+            ..locks
+        };
         Ok(state::Checkpoint {
             format,
             next_id: self.next_id,
             inodes: inodes.collect(),
             handles: self.handles.into_values().collect(),
             silly_renamed: self.silly_renamed.into_values().flatten().collect(),
-            locks: self.locks.into_values().collect(),
+            locks: self.locks.into_values().map(whole).collect(),
             dirty_files: self.dirty_files.into_values().collect(),
             deferred: self.deferred.into_values().collect(),
             absent: self.absent.into_iter().map(|(parent, name)| state::Name { parent, name }).collect(),
@@ -825,7 +836,7 @@ mod tests {
         let locks = |owner, held: usize| {
             let range = efc_proto::control::LockRange { start: 0, end: 9, exclusive: true };
             let state = efc_proto::control::LockState { owner, held: vec![range; held], ..Default::default() };
-            state::Locks { state: Some(state), handles: vec![owner], descriptor: 3, inode: owner }
+            state::Locks { state: Some(state), handles: vec![owner], descriptor: 3, inode: owner, ..Default::default() }
         };
         let renamed = |node| state::SillyRenamed { node, dir: "/".into(), name: format!("p{node}").into(), user: None };
         (1..4).for_each(|fh| journal.opened(&handle(fh)));

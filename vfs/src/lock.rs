@@ -1,7 +1,7 @@
 //! Tracks the advisory locks that a mount holds or waits for.
 //!
 //! The masters decide who gets a lock (see [`efc_common::lock`]). For each file and lock owner,
-//! [`LockTracker`] sends them a versioned state with all held locks and pending requests. It
+//! [`LockTracker`] sends them a versioned state with the held locks and pending requests. It
 //! resends the state until the masters have acknowledged it and decided every request. Each
 //! decision (a *verdict*) is recorded before the caller continues, so the next state includes it.
 //!
@@ -11,29 +11,34 @@
 //! The tracker belongs to the mount's [`Leases`](crate::lease::Leases), and locks use the same
 //! session as leases. The mount reports both to a new leader and loses both when the session ends.
 //! Held locks are journaled, so they survive when a new mount process takes over.
+//!
+//! A mount without leases has a tracker only if its NAS keeps locks. That one grants everything,
+//! and leaves the decision to the server (see `ops/data/server_locks.rs`).
 
 mod descriptions;
+mod descriptor;
+mod owner;
 mod window;
 
 pub(crate) use descriptions::Descriptions;
+pub use descriptor::Descriptor;
+pub(crate) use owner::{InheritedLocks, Key};
 
 use crate::journal::Journal;
 use crate::{LockRefusal, LockResult};
+use bytes::Bytes;
 use efc_client::lease::LeaseLink;
 use efc_common::id::Incarnation;
 use efc_common::lease::LeaseRequest;
-use efc_common::lock::{
-    LOCKS_MAX, Lock, LockFile, LockNotice, LockOwner, LockRequest, LockSet, LockState, Verdict, WaitMode,
-};
+use efc_common::lock::{Lock, LockFile, LockNotice, LockOwner, LockRequest, LockSet, Verdict, WaitMode};
+use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
-use efc_proto::lock::{state_in, state_out};
 use efc_proto::state;
+use owner::{OwnerLocks, PendingLock, RANGES_PER_GRANT};
 use parking_lot::{Mutex, RecursiveRwLockReadGuard, RwLock};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use std::{fs, io};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use window::SendWindow;
@@ -42,145 +47,6 @@ use window::SendWindow;
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an unlock waits for an acknowledgement. Resending continues after this timeout.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many ranges a grant can add to those of its owner, by changing the middle of one.
-const RANGES_PER_GRANT: usize = 2;
-
-/// Identifies one lock owner on one file.
-type Key = (LockFile, LockOwner);
-
-struct PendingLock {
-    request: LockRequest,
-    reply: oneshot::Sender<Verdict>,
-    /// How many of the states that were sent have listed this request.
-    times_sent: u32,
-}
-
-/// The locks and pending requests of one owner on one file.
-#[derive(Default)]
-struct OwnerLocks {
-    pid: u32,
-    /// The locks end when the process closes this descriptor. It is polled through `/proc`, because
-    /// the kernel does not report the close.
-    watched: Option<Descriptor>,
-    version: u64,
-    /// The highest version that the masters have acknowledged.
-    acked: u64,
-    sent_at: Option<Instant>,
-    held: LockSet,
-    wants: BTreeMap<u64, PendingLock>,
-    /// The handles that the owner has locked through. Closing the last one releases its locks.
-    handles: BTreeSet<u64>,
-    /// Tasks that wait for a version to be acknowledged. Dropping a sender wakes its task.
-    listeners: Vec<(u64, oneshot::Sender<()>)>,
-}
-
-impl OwnerLocks {
-    fn state(&self, key: &Key) -> LockState {
-        LockState {
-            file: key.0.clone(),
-            owner: key.1,
-            pid: self.pid,
-            version: self.version,
-            held: self.held.locks().to_vec(),
-            wants: self.wants.values().map(|p| p.request).collect(),
-        }
-    }
-
-    /// Returns the state, and records that it is being sent.
-    fn report(&mut self, key: &Key) -> LockState {
-        self.sent_at = Some(Instant::now());
-        for want in self.wants.values_mut() {
-            want.times_sent = want.times_sent.saturating_add(1);
-        }
-        self.state(key)
-    }
-
-    /// Returns whether the masters would accept the state with `more` ranges, even if they grant
-    /// every request. They close a stream that carries a larger one.
-    fn has_room_for(&self, more: usize) -> bool {
-        self.held.locks().len() + self.wants.len() * RANGES_PER_GRANT + more <= LOCKS_MAX
-    }
-
-    fn wire(&self, key: &Key) -> state::Locks {
-        let state = LockState { wants: Vec::new(), ..self.state(key) };
-        let Descriptor { number, inode } = self.watched.unwrap_or_default();
-        let handles = self.handles.iter().copied().collect();
-        state::Locks { state: Some(state_out(&state)), handles, descriptor: number, inode }
-    }
-
-    fn has_closed(&self) -> bool {
-        !self.held.is_empty() && self.watched.is_some_and(|descriptor| descriptor.is_closed_in(self.pid))
-    }
-
-    fn is_idle(&self) -> bool {
-        self.held.is_empty() && self.wants.is_empty() && self.acked >= self.version
-    }
-}
-
-/// The locks that the previous mount process held for one owner on one file.
-pub struct InheritedLocks {
-    key: Key,
-    owner: OwnerLocks,
-}
-
-impl InheritedLocks {
-    /// Decodes a journal record.
-    ///
-    /// # Errors
-    /// Returns [`Kind::Corrupt`] if the record is malformed.
-    pub fn new(locks: &state::Locks) -> Result<InheritedLocks> {
-        let bad = || Error::new(Kind::Corrupt, "cannot decode the locks of the previous mount process");
-        let state = state_in(locks.state.clone().ok_or_else(bad)?).map_err(|e| bad().caused_by(e))?;
-        let mut held = LockSet::default();
-        for lock in state.held {
-            held.set(lock);
-        }
-        let handles = locks.handles.iter().copied().collect();
-        let closes = Some(Descriptor { number: locks.descriptor, inode: locks.inode }).filter(|d| d.inode != 0);
-        let owner = OwnerLocks { pid: state.pid, watched: closes, held, handles, ..OwnerLocks::default() };
-        Ok(InheritedLocks { key: (state.file, state.owner), owner })
-    }
-}
-
-/// A file descriptor in another process, and the inode number of the file that it refers to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Descriptor {
-    number: u32,
-    inode: u64,
-}
-
-impl Descriptor {
-    /// Inspects descriptor `number` of `thread`. Returns `None` if `/proc` does not show its inode.
-    pub fn of(thread: u32, number: u32) -> Option<Descriptor> {
-        let inode = inode_of(&PathBuf::from(format!("/proc/{thread}")), number).ok()?;
-        (inode != 0).then_some(Descriptor { number, inode })
-    }
-
-    /// Returns whether `process` has closed this descriptor. A process can outlive its main thread,
-    /// so all threads are checked.
-    #[expect(clippy::disallowed_methods, reason = "fs_err hides the errno")]
-    fn is_closed_in(self, process: u32) -> bool {
-        let gone = |e: &io::Error| matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESRCH));
-        let still_open = |thread: io::Result<fs::DirEntry>| match thread.and_then(|t| inode_of(&t.path(), self.number))
-        {
-            Ok(inode) => inode == self.inode,
-            Err(e) => !gone(&e),
-        };
-        match fs::read_dir(format!("/proc/{process}/task")) {
-            Ok(mut threads) => !threads.any(still_open),
-            Err(e) => gone(&e),
-        }
-    }
-}
-
-/// Returns the inode number of a descriptor without sending a request to the file system. `thread`
-/// is the thread's directory in `/proc`.
-#[expect(clippy::disallowed_methods, reason = "fs_err hides the errno")]
-fn inode_of(thread: &Path, number: u32) -> io::Result<u64> {
-    let info = fs::read_to_string(thread.join(format!("fdinfo/{number}")))?;
-    // Linux has reported this field since 5.14.
-    Ok(info.lines().find_map(|l| l.strip_prefix("ino:")?.trim().parse().ok()).unwrap_or_default())
-}
 
 #[derive(Default)]
 struct TrackerState {
@@ -197,7 +63,7 @@ struct TrackerState {
 
 /// Keeps a mount's advisory locks in sync with the masters.
 pub(crate) struct LockTracker {
-    link: Arc<LeaseLink>,
+    link: Option<Arc<LeaseLink>>,
     journal: Option<Arc<Journal>>,
     inner: Mutex<TrackerState>,
     /// The open handles whose locks were lost. Every read and write checks this.
@@ -219,10 +85,20 @@ pub(crate) struct Requester {
     pub(crate) release_first: bool,
 }
 
+impl Requester {
+    pub(crate) fn key(&self) -> Key {
+        (self.file.clone(), self.owner)
+    }
+}
+
 impl LockTracker {
     /// Creates a tracker with the locks of the previous mount process, if any. Held locks are
     /// recorded in `journal`.
-    pub(crate) fn new(link: Arc<LeaseLink>, journal: Option<Arc<Journal>>, left: Vec<InheritedLocks>) -> LockTracker {
+    pub(crate) fn new(
+        link: Option<Arc<LeaseLink>>,
+        journal: Option<Arc<Journal>>,
+        left: Vec<InheritedLocks>,
+    ) -> LockTracker {
         // Start from the current time to avoid reusing the numbers of the previous process.
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut inner = TrackerState { last: (since.as_millis() as u64) << 20, ..TrackerState::default() };
@@ -233,8 +109,8 @@ impl LockTracker {
     /// Returns a journal record for every owner that holds locks.
     pub(crate) fn checkpoint(&self) -> Vec<state::Locks> {
         let inner = self.inner.lock();
-        let held = inner.owners.iter().filter(|(_, o)| !o.held.is_empty());
-        held.map(|(key, owner)| owner.wire(key)).collect()
+        let held = inner.owners.iter().filter(|(_, o)| !o.held.is_empty() || o.at_server.is_some());
+        held.map(|(key, owner)| owner.wire(key, &[Lock::WHOLE])).collect()
     }
 
     /// Returns the guard to hold while changing and journaling state.
@@ -242,11 +118,78 @@ impl LockTracker {
         self.journal.as_ref().map(|j| j.changing())
     }
 
-    /// Journals the locks that an owner holds.
-    fn record(&self, inner: &TrackerState, key: &Key) {
-        if let (Some(journal), Some(owner)) = (&self.journal, inner.owners.get(key)) {
-            journal.locks(&owner.wire(key));
+    /// Journals an owner whose locks have changed within `spans`.
+    fn record(&self, inner: &mut TrackerState, key: &Key, spans: &[Lock]) {
+        let Some(owner) = inner.owners.get_mut(key) else { return };
+        for span in spans {
+            owner.note_change(*span);
         }
+        if let Some(journal) = &self.journal {
+            journal.locks(&owner.wire(key, spans));
+        }
+    }
+
+    /// Returns the locks that an owner has within `span`.
+    pub(crate) fn held(&self, key: &Key, span: Lock) -> LockSet {
+        self.inner.lock().owners.get(key).map_or_default(|owner| owner.held.within(&[span]).into_iter().collect())
+    }
+
+    /// Takes back the grant of `lock`. The owner had the locks `before` there.
+    pub(crate) fn take_back(&self, key: &Key, lock: Lock, before: &LockSet) {
+        let _changing = self.changing();
+        let mut inner = self.inner.lock();
+        let Some(owner) = inner.owners.get_mut(key) else { return };
+        owner.held.undo(lock, before);
+        self.record(&mut inner, key, &[lock]);
+        self.send_update(&mut inner, key);
+    }
+
+    /// Journals that the NAS may have locks of an owner on the file at `locator`. Returns whether
+    /// that is new.
+    pub(crate) fn enter_server(&self, key: &Key, locator: &Bytes, actor: &Actor) -> bool {
+        let _changing = self.changing();
+        let mut inner = self.inner.lock();
+        let owner = inner.owners.entry(key.clone()).or_default();
+        let is_new = owner.at_server.replace((locator.clone(), actor.clone())).is_none_or(|(old, _)| old != locator);
+        if is_new {
+            self.record(&mut inner, key, &[]);
+        }
+        is_new
+    }
+
+    /// Returns the locks that an owner must keep on the file at `locator`. The number of a removed
+    /// file may belong to another by now.
+    pub(crate) fn held_at_server(&self, key: &Key, locator: &Bytes) -> LockSet {
+        let inner = self.inner.lock();
+        let owner = inner.owners.get(key).filter(|owner| owner.at_server.as_ref().is_some_and(|at| at.0 == locator));
+        owner.map_or_default(|owner| owner.held.clone())
+    }
+
+    /// Undoes [`LockTracker::enter_server`], once the server has nothing of the owner.
+    pub(crate) fn leave_server(&self, key: &Key, locator: &Bytes) {
+        let _changing = self.changing();
+        let mut inner = self.inner.lock();
+        let Some(owner) = inner.owners.get_mut(key) else { return };
+        if owner.at_server.take_if(|at| at.0 == locator).is_some() {
+            self.record(&mut inner, key, &[]);
+            inner.tidy(key);
+        }
+    }
+
+    /// Returns the owners that have entered the server, each with its file and its user.
+    pub(crate) fn at_server(&self) -> Vec<(Key, (Bytes, Actor))> {
+        let inner = self.inner.lock();
+        inner.owners.iter().filter_map(|(key, owner)| Some((key.clone(), owner.at_server.clone()?))).collect()
+    }
+
+    /// Discards the locks of one owner, because the NAS has.
+    pub(crate) fn lose(&self, key: &Key) {
+        let _changing = self.changing();
+        let mut inner = self.inner.lock();
+        let Some(owner) = inner.owners.get(key).filter(|owner| !owner.held.is_empty()) else { return };
+        self.lost.write().extend(&owner.handles);
+        tracing::error!(pid = owner.pid, "the NAS has lost advisory locks; their owner gets EIO");
+        self.release(&mut inner, key);
     }
 
     /// Requests or tests a lock and waits for the verdict of the masters. The wait mode decides
@@ -255,7 +198,7 @@ impl LockTracker {
     /// # Errors
     /// Returns [`Kind::Cancelled`] if the mount shuts down.
     pub(crate) async fn lock(&self, by: &Requester, lock: Lock, wait_mode: WaitMode) -> Result<Verdict> {
-        let key = (by.file.clone(), by.owner);
+        let key = by.key();
         let (tx, rx) = oneshot::channel();
         let (id, held_before) = {
             let _changing = self.changing();
@@ -275,14 +218,18 @@ impl LockTracker {
             if by.release_first {
                 owner.held = LockSet::default();
             }
-            let held_before = (wait_mode != WaitMode::Test).then(|| owner.held.clone());
+            let held_before = (wait_mode != WaitMode::Test).then(|| owner.held.within(&[lock]).into_iter().collect());
             let request = LockRequest { id, lock, wait_mode };
             owner.wants.insert(id, PendingLock { request, reply: tx, times_sent: 0 });
-            inner.wants.insert(id, key.clone());
             if by.release_first {
-                self.record(&inner, &key);
+                self.record(&mut inner, &key, &[Lock::WHOLE]);
             }
-            self.send_update(&mut inner, &key);
+            if self.link.is_some() {
+                inner.wants.insert(id, key.clone());
+                self.send_update(&mut inner, &key);
+            } else {
+                self.apply_verdict(&mut inner, &key, id, Verdict::Granted);
+            }
             (id, held_before)
         };
         let mut wait = LockWaiter { tracker: self, key, id, lock, held_before, reply: rx, finished: false };
@@ -295,14 +242,13 @@ impl LockTracker {
     /// range.
     pub(crate) fn is_upgrade(&self, by: &Requester, lock: &Lock) -> bool {
         let inner = self.inner.lock();
-        let held = inner.owners.get(&(by.file.clone(), by.owner)).map_or(&[][..], |o| o.held.locks());
+        let held = inner.owners.get(&by.key()).map_or(&[][..], |o| o.held.locks());
         lock.exclusive && *held == [Lock { exclusive: false, ..*lock }]
     }
 
-    /// Releases all locks that the owner has on a file.
-    pub(crate) async fn unlock_all(&self, file: &LockFile, owner: LockOwner) {
-        // This splits no range, so it cannot fail.
-        let _ = self.unlock(file, owner, 0, u64::MAX).await;
+    /// Returns whether [`LockTracker::unlock`] would succeed.
+    pub(crate) fn may_unlock(&self, key: &Key, start: u64, end: u64) -> bool {
+        self.inner.lock().owners.get(key).is_none_or(|owner| owner.may_unlock(start, end))
     }
 
     /// Releases the owner's locks on a byte range.
@@ -315,12 +261,15 @@ impl LockTracker {
             let _changing = self.changing();
             let mut inner = self.inner.lock();
             let Some(entry) = inner.owners.get_mut(&key) else { return Ok(()) };
-            if entry.held.would_split(start, end) && !entry.has_room_for(1) {
+            if !entry.may_unlock(start, end) {
                 return Err(LockRefusal::Unavailable);
             }
             entry.held.clear(start, end);
-            self.record(&inner, &key);
+            self.record(&mut inner, &key, &[Lock::span(start, end)]);
             self.send_update(&mut inner, &key);
+            if self.link.is_none() {
+                return Ok(());
+            }
             inner.listen(&key)
         };
         // A timeout is harmless, because `tick` resends the state until it is acknowledged.
@@ -328,22 +277,17 @@ impl LockTracker {
         Ok(())
     }
 
-    /// Removes a closed handle, and releases the locks of owners that have no other handle.
-    pub(crate) async fn close(&self, file: &LockFile, handle: u64) {
-        let owners: Vec<LockOwner> = {
-            let _changing = self.changing();
-            let mut inner = self.inner.lock();
-            let of_file = inner.owners.iter_mut().filter(|((f, _), _)| f == file);
-            let by: Vec<Key> = of_file.filter_map(|(key, o)| o.handles.remove(&handle).then(|| key.clone())).collect();
-            for key in &by {
-                self.record(&inner, key);
-            }
-            let by_none = |key: &&Key| inner.owners.get(*key).is_some_and(|o| o.handles.is_empty());
-            by.iter().filter(by_none).map(|(_, owner)| *owner).collect()
-        };
-        for owner in owners {
-            self.unlock_all(file, owner).await;
+    /// Removes a closed handle, and returns the owners that have no other. Their locks must end.
+    pub(crate) fn close(&self, file: &LockFile, handle: u64) -> Vec<LockOwner> {
+        let _changing = self.changing();
+        let mut inner = self.inner.lock();
+        let of_file = inner.owners.iter_mut().filter(|((f, _), _)| f == file);
+        let by: Vec<Key> = of_file.filter_map(|(key, o)| o.handles.remove(&handle).then(|| key.clone())).collect();
+        for key in &by {
+            self.record(&mut inner, key, &[]);
         }
+        let by_none = |key: &&Key| inner.owners.get(*key).is_some_and(|o| o.handles.is_empty());
+        by.iter().filter(by_none).map(|(_, owner)| *owner).collect()
     }
 
     /// Returns whether no lock is held, requested or still being released.
@@ -365,9 +309,14 @@ impl LockTracker {
     pub(crate) fn send_with_locks(&self, incarnation: Incarnation, mut request: LeaseRequest) {
         let mut inner = self.inner.lock();
         if let LeaseRequest::Reclaim { part: 0, locks, .. } = &mut request {
+            for owner in inner.owners.values_mut() {
+                owner.report_whole();
+            }
             *locks = inner.owners.iter_mut().map(|(key, owner)| owner.report(key)).collect();
         }
-        self.link.send(incarnation, request);
+        if let Some(link) = &self.link {
+            link.send(incarnation, request);
+        }
     }
 
     /// Resends all states after the session was opened or reopened. `incarnation` identifies this
@@ -376,6 +325,9 @@ impl LockTracker {
         let mut inner = self.inner.lock();
         inner.incarnation = Some(incarnation);
         inner.window = SendWindow::default();
+        for owner in inner.owners.values_mut() {
+            owner.report_whole();
+        }
         for handle in std::mem::take(&mut inner.doubted) {
             self.forget_loss(handle);
         }
@@ -408,7 +360,7 @@ impl LockTracker {
                 self.lost.write().extend(&owner.handles);
                 lost += std::mem::take(&mut owner.held).locks().len();
             }
-            self.record(&inner, key);
+            self.record(&mut inner, key, &[Lock::WHOLE]);
         }
         if lost > 0 {
             tracing::error!(
@@ -437,13 +389,11 @@ impl LockTracker {
             return;
         }
         match notice {
-            LockNotice::Acknowledged { file, owner, version } => {
+            LockNotice::Acknowledged { file, owner, version, takes_spans } => {
                 let key = (file, owner);
                 inner.window.acknowledge(&key, version);
                 if let Some(owner) = inner.owners.get_mut(&key) {
-                    owner.acked = owner.acked.max(version);
-                    let acked = owner.acked;
-                    owner.listeners.retain(|(at, tx)| *at > acked && !tx.is_closed());
+                    owner.acknowledge(version, takes_spans);
                 }
                 inner.tidy(&key);
                 self.send_queued(&mut inner);
@@ -463,7 +413,7 @@ impl LockTracker {
         let is_granted = verdict == Verdict::Granted;
         if is_granted && request.wait_mode != WaitMode::Test {
             owner.held.set(request.lock);
-            self.record(inner, key);
+            self.record(inner, key, &[request.lock]);
         }
         // A caller that has just given up still has its `LockWaiter`, which undoes a grant.
         let _ = reply.send(verdict);
@@ -494,7 +444,7 @@ impl LockTracker {
         if let Some(owner) = inner.owners.get_mut(key) {
             owner.held = LockSet::default();
         }
-        self.record(inner, key);
+        self.record(inner, key, &[Lock::WHOLE]);
         self.send_update(inner, key);
     }
 
@@ -537,6 +487,9 @@ impl LockTracker {
 
     /// Gives an owner's state a new version, and sends it as soon as the window allows.
     fn send_update(&self, inner: &mut TrackerState, key: &Key) {
+        if self.link.is_none() {
+            return inner.tidy(key);
+        }
         let version = inner.next();
         if let Some(owner) = inner.owners.get_mut(key) {
             owner.version = version;
@@ -546,13 +499,13 @@ impl LockTracker {
     }
 
     fn send_queued(&self, inner: &mut TrackerState) {
-        let Some(incarnation) = inner.incarnation else { return };
+        let Some((incarnation, link)) = inner.incarnation.zip(self.link.as_ref()) else { return };
         while let Some(key) = inner.window.take_next() {
             let Some(owner) = inner.owners.get_mut(&key) else { continue };
             let state = owner.report(&key);
             let ranges = state.held.len() + state.wants.len();
             inner.window.sent(key, state.version, ranges, Instant::now());
-            self.link.send_locks(incarnation, state);
+            link.send_locks(incarnation, state);
         }
     }
 }
@@ -585,7 +538,7 @@ struct LockWaiter<'a> {
     key: Key,
     id: u64,
     lock: Lock,
-    /// The owner's locks before the request, or `None` if the request only tests for a conflict.
+    /// The owner's locks within `lock` before the request, or `None` if that is only a test.
     held_before: Option<LockSet>,
     reply: oneshot::Receiver<Verdict>,
     finished: bool,
@@ -605,7 +558,7 @@ impl Drop for LockWaiter<'_> {
         owner.wants.remove(&self.id);
         if granted && let Some(before) = &self.held_before {
             owner.held.undo(self.lock, before);
-            self.tracker.record(&inner, &self.key);
+            self.tracker.record(&mut inner, &self.key, &[self.lock]);
         }
         if waited || granted {
             self.tracker.send_update(&mut inner, &self.key);

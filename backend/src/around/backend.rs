@@ -29,6 +29,14 @@ impl<P: Around> Backend for Decorated<dyn Backend, P> {
         self.inner.capabilities()
     }
 
+    fn lock_server(&self, client: u128) -> Option<std::sync::Arc<dyn crate::locks::LockServer>> {
+        self.inner.lock_server(client)
+    }
+
+    async fn overlap_with(&self, other: &Bytes) -> Result<crate::Overlap> {
+        self.policy.around(Request::Lookup, || self.inner.overlap_with(other)).await
+    }
+
     async fn root(&self) -> Result<Node> {
         self.policy.around_root(|| self.inner.root()).await
     }

@@ -1,8 +1,9 @@
 //! Fuzzes the decoders of what an NFS server answers.
 
+use super::listings::Position;
 use super::protocol::{DirCursor, WriteReply, link_target};
 use super::xdr::{Reader, words};
-use super::{decode_cursor, rpc, v3, v4};
+use super::{rpc, v3, v4};
 use bytes::Bytes;
 
 #[test]
@@ -16,8 +17,9 @@ fn fuzz_nfs_replies() {
     efc_samples::fuzz(&lists.map(|list| words(list).0), |bytes| {
         let reply = || Reader(Bytes::copy_from_slice(bytes));
         _ = rpc::accepted(reply().0, rpc::Program { number: 100_003, version: 3, name: "NFS" });
-        _ = (WriteReply::decode(&mut reply(), 64, true), link_target(&mut reply()), decode_cursor(bytes));
+        _ = (WriteReply::decode(&mut reply(), 64, true), link_target(&mut reply()), Position::decode(reply().0));
         _ = (v3::codec::decode_list(reply(), DirCursor::default()), v3::codec::decode_read(reply(), 64));
+        _ = v3::codec::decode_names(reply(), DirCursor::default());
         _ = (v3::codec::decode_create(reply()), v3::acl::decode(&mut reply()), v3::mount::decode_exports(&mut reply()));
         v4::decode_as_everything(reply);
     });

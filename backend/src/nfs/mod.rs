@@ -8,7 +8,8 @@
 //! each reply with the version and fail the stream on a mismatch. Reading needs only a handle, so
 //! a worker does not call MOUNT to serve a cache miss.
 //!
-//! - `rpc` multiplexes calls over several TCP connections.
+//! - `rpc` multiplexes calls over several TCP connections, which `host` opens.
+//! - `listings` reads directories.
 //! - `turns` shares the room for calls between files.
 //! - `protocol` defines the calls that `v3` and `v4` implement.
 //! - `status` maps NFS status codes to errors.
@@ -18,6 +19,8 @@
 mod fake;
 #[cfg(test)]
 mod fuzz;
+mod host;
+mod listings;
 mod open;
 mod outgoing;
 mod protocol;
@@ -29,9 +32,10 @@ mod v3;
 mod v4;
 mod xdr;
 
-use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, Right};
+use crate::locks::LockServer;
+use crate::{Backend, ByteStream, Capabilities, FsStats, ListPage, Overlap, Right};
 use async_trait::async_trait;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use efc_common::acl::Acls;
 use efc_common::error::Context;
 use efc_common::id::SourceId;
@@ -39,8 +43,10 @@ use efc_common::node::{Attr, Entry, FileKind, Node};
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result, Retry};
 use futures::{StreamExt, TryStreamExt, stream};
+use host::Endpoint;
+use listings::Listings;
 use parking_lot::Mutex;
-use protocol::{DirCursor, IoSizes, LookupReply, Protocol, ReaddirReply, Stat};
+use protocol::{IoSizes, LookupReply, Protocol, Stat};
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -60,8 +66,6 @@ const UNIT_BYTES_MAX: u32 = 1024 * 1024;
 const READ_AHEAD: usize = 4;
 /// The number of concurrent LOOKUPs for directory entries that were listed without attributes.
 const LOOKUPS: usize = 16;
-/// The pauses between the attempts to list a directory whose entries are vanishing, in ms.
-const RELIST_PAUSES_MS: [u64; 8] = [0, 1, 5, 10, 25, 50, 100, 250];
 /// The maximum number of directories between a source and the top of its export.
 const DEPTH_MAX: usize = 256;
 /// The length of an encoded version.
@@ -71,7 +75,6 @@ const VERSION_BYTES: usize = 32;
 pub(crate) struct Nfs {
     id: SourceId,
     shared: Arc<NfsState>,
-    host: String,
     mount_port: Option<u16>,
     path: String,
     timeout: Duration,
@@ -84,8 +87,8 @@ pub(crate) struct Nfs {
 
 /// The state that the backend shares with its streams and open files.
 struct NfsState {
-    /// The server's `host:port`.
-    address: String,
+    address: Endpoint,
+    listings: Listings,
     v3: Nfs3,
     v4: Nfs4,
     /// This is known once the root is.
@@ -105,7 +108,7 @@ impl Nfs {
     /// # Errors
     /// Returns [`Kind::Invalid`] if an option is invalid. The message names it.
     pub(crate) fn new(spec: &SourceSpec, timeout: Duration) -> Result<Nfs> {
-        let host = spec.endpoint.rsplit_once(':').map_or(spec.endpoint.as_str(), |(host, _)| host);
+        let address = Endpoint::new(&spec.endpoint);
         let connections = number(spec, "connections", CONNECTIONS_MAX)?.unwrap_or(CONNECTIONS);
         let (version, minors) = match spec.option("vers") {
             None => (None, 1..=2),
@@ -121,16 +124,16 @@ impl Nfs {
         Ok(Nfs {
             id: spec.cache_id(),
             shared: Arc::new(NfsState {
-                address: spec.endpoint.clone(),
-                v3: Nfs3::new(&spec.endpoint, connections, timeout),
-                v4: Nfs4::new(&spec.endpoint, connections, timeout, minors, spec.option("nfs_domain")),
+                v3: Nfs3::new(&address, connections, timeout),
+                v4: Nfs4::new(&address, connections, timeout, minors, spec.option("nfs_domain")),
+                address,
+                listings: Listings::new(),
                 has_xattrs: AtomicBool::new(false),
                 has_holes: AtomicBool::new(false),
                 io_sizes: OnceLock::new(),
                 top_fsid: OnceCell::new(),
                 changed_dirs: Mutex::default(),
             }),
-            host: host.into(),
             mount_port: number(spec, "mount_port", u16::MAX as usize)?.map(|p| p as u16),
             path: spec.path.clone(),
             timeout,
@@ -172,7 +175,7 @@ impl Nfs {
         if self.version == Some(4) || self.version.is_none() && !self.shared.v3.is_offered().await? {
             return self.mount_v4().await;
         }
-        match v3::mount::mount(&self.host, self.mount_port, &self.path, self.timeout).await {
+        match v3::mount::mount(&self.shared.address, self.mount_port, &self.path, self.timeout).await {
             Ok(export) => self.descend(export.handle, &export.subpath).await,
             Err(e) if self.version.is_none() && e.retry() == Retry::Never => self.mount_v4().await.map_err(|_| e),
             Err(e) => Err(e),
@@ -192,6 +195,11 @@ impl Nfs {
         }
         Ok(handle)
     }
+}
+
+/// Returns whether an NFS locator is one of version 4.
+pub fn is_version_4(locator: &[u8]) -> bool {
+    locator.starts_with(v4::LOCATOR_PREFIX)
 }
 
 /// Parses a numeric option that must be between 1 and `max`.
@@ -235,9 +243,10 @@ impl Backend for Nfs {
             }
             other => other,
         };
-        let (handle, attributes) = found.context(format!("cannot open {} on {}", self.path, self.host))?;
+        let host = self.shared.address.host();
+        let (handle, attributes) = found.context(format!("cannot open {} on {}", self.path, host))?;
         if attributes.attr.kind != FileKind::Directory {
-            return Err(Error::new(Kind::NotADirectory, format!("{} on {} is not a directory", self.path, self.host)));
+            return Err(Error::new(Kind::NotADirectory, format!("{} on {} is not a directory", self.path, host)));
         }
         self.shared.find_top_file_system(&handle, attributes.fsid).await?;
         Ok(self.shared.node(handle, &attributes))
@@ -253,11 +262,10 @@ impl Backend for Nfs {
     }
 
     async fn list(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {
-        let cursor = from.map_or(Ok(DirCursor::default()), |token| decode_cursor(&token))?;
-        let page = self.shared.list_page(dir, cursor).await?;
+        let (listed, next) = self.shared.listings.page(self.shared.of(dir), dir, from).await?;
         let mut hidden = Vec::new();
-        let mut shown = Vec::with_capacity(page.entries.len());
-        for entry in page.entries {
+        let mut shown = Vec::with_capacity(listed.len());
+        for entry in listed {
             match invalid_name_reason(&entry.name) {
                 Some(why) => hidden.push((entry.name, why)),
                 None => shown.push(entry),
@@ -281,7 +289,7 @@ impl Backend for Nfs {
             .try_filter_map(|e| async move { Ok(e) })
             .try_collect()
             .await?;
-        Ok(ListPage { entries, next: page.next.map(encode_cursor), hidden })
+        Ok(ListPage { entries, next, hidden })
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {
@@ -305,6 +313,22 @@ impl Backend for Nfs {
 
     async fn parent(&self, dir: &Bytes) -> Result<Node> {
         self.shared.resolve(dir, b"..").await
+    }
+
+    fn lock_server(&self, client: u128) -> Option<Arc<dyn LockServer>> {
+        let is_v4 = self.root.lock().as_ref().is_some_and(|root| is_version_4(root));
+        is_v4.then(|| self.shared.v4.lock_client(client) as Arc<dyn LockServer>)
+    }
+
+    async fn overlap_with(&self, other: &Bytes) -> Result<Overlap> {
+        let own = self.root_handle().await?;
+        match self.shared.of(other).getattr(other).await {
+            Err(e) if e.retry() == Retry::Later => return Err(e),
+            Err(_) => return Ok(Overlap::None),
+            Ok(_) => {}
+        }
+        let is_nested = self.shared.is_within(&own, other).await? || self.shared.is_within(other, &own).await?;
+        Ok(if is_nested { Overlap::SharesFiles } else { Overlap::SharesServer })
     }
 
     async fn readlink(&self, locator: &Bytes) -> Result<Bytes> {
@@ -356,7 +380,7 @@ impl NfsState {
 
     /// Returns the version of NFS to which `handle` belongs.
     fn of(&self, handle: &[u8]) -> &dyn Protocol {
-        if handle.starts_with(v4::LOCATOR_PREFIX) { &self.v4 } else { &self.v3 }
+        if is_version_4(handle) { &self.v4 } else { &self.v3 }
     }
 
     /// Builds a node whose file id is unique in the whole export.
@@ -375,20 +399,36 @@ impl NfsState {
     /// Finds the file system at the top of the export, starting from the directory `root` on the
     /// file system `fsid`. Mounts of different subdirectories thus agree on every file id.
     async fn find_top_file_system(&self, root: &Bytes, fsid: u64) -> Result<()> {
-        let climb = || async {
-            let mut at = root.clone();
-            let mut fsid = fsid;
-            for _ in 0..DEPTH_MAX {
-                match self.of(&at).lookup(&at, b"..").await {
-                    Ok(LookupReply { handle, attributes: Some(a) }) if handle != at => (at, fsid) = (handle, a.fsid),
-                    Err(e) if e.retry() == Retry::Later => return Err(e),
-                    // A server either refuses to leave the export, or returns the same directory.
-                    _ => break,
-                }
-            }
-            Ok(fsid)
-        };
+        let climb = || async { Ok(self.above(root).await?.last().map_or(fsid, |(_, top)| top.fsid)) };
         self.top_fsid.get_or_try_init(climb).await.map(drop)
+    }
+
+    /// Returns the directories above `dir`, starting with its parent.
+    async fn above(&self, dir: &Bytes) -> Result<Vec<(Bytes, Stat)>> {
+        let mut found = Vec::<(Bytes, Stat)>::new();
+        for _ in 0..DEPTH_MAX {
+            let at = found.last().map_or(dir, |(handle, _)| handle);
+            match self.of(at).lookup(at, b"..").await {
+                Ok(LookupReply { handle, attributes: Some(a) }) if handle != at => found.push((handle, a)),
+                Err(e) if e.retry() == Retry::Later => return Err(e),
+                // A server either refuses to leave the export, or returns the same directory.
+                _ => break,
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns whether `dir` is `top` or lies below it. Their handles may be of different versions.
+    ///
+    /// The versions name file systems differently, so a directory is known by its file id and its
+    /// ctime. That of `top` is fetched before and after, in case it changes.
+    async fn is_within(&self, dir: &Bytes, top: &Bytes) -> Result<bool> {
+        let before = self.of(top).getattr(top).await?.attr;
+        let own = self.of(dir).getattr(dir).await?;
+        let above = self.above(dir).await?;
+        let after = self.of(top).getattr(top).await?.attr;
+        let is_top = |a: &Stat| a.attr.fileid == before.fileid && (before.ctime..=after.ctime).contains(&a.attr.ctime);
+        Ok(is_top(&own) || above.iter().any(|(_, attributes)| is_top(attributes)))
     }
 
     /// Returns the READ and WRITE sizes, querying the server on first use.
@@ -414,22 +454,6 @@ impl NfsState {
         let LookupReply { handle, attributes } = self.of(dir).lookup(dir, name).await?;
         let attributes = self.or_fetch(&handle, attributes).await?;
         Ok(self.node(handle, &attributes))
-    }
-
-    /// Reads one page of a directory.
-    ///
-    /// If an entry is removed during the call, NFS-Ganesha fails all of it with STALE or NOENT. The
-    /// caller would take the directory for removed, so this asks again while the directory exists.
-    async fn list_page(&self, dir: &[u8], cursor: DirCursor) -> Result<ReaddirReply> {
-        let server = self.of(dir);
-        for pause_ms in RELIST_PAUSES_MS {
-            match server.list(dir, cursor).await {
-                Err(e) if status::is_noent_or_stale(&e) && server.getattr(dir).await?.attr.nlink > 0 => {}
-                page => return page,
-            }
-            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-        }
-        server.list(dir, cursor).await
     }
 
     /// Reads `range`, continuing after short READs. Fails if the file no longer has `version`.
@@ -506,22 +530,6 @@ fn size_of(version: &[u8]) -> Result<u64> {
     match version.last_chunk::<8>() {
         Some(size) if version.len() == VERSION_BYTES => Ok(u64::from_be_bytes(*size)),
         _ => Err(Error::new(Kind::Invalid, format!("invalid version for an NFS file ({} bytes)", version.len()))),
-    }
-}
-
-fn encode_cursor(cursor: DirCursor) -> Bytes {
-    let mut token = BytesMut::with_capacity(16);
-    token.put_u64(cursor.cookie);
-    token.put_slice(&cursor.verifier);
-    token.freeze()
-}
-
-fn decode_cursor(token: &[u8]) -> Result<DirCursor> {
-    match (token.first_chunk::<8>(), token.last_chunk::<8>()) {
-        (Some(cookie), Some(verifier)) if token.len() == 16 => {
-            Ok(DirCursor { cookie: u64::from_be_bytes(*cookie), verifier: *verifier })
-        }
-        _ => Err(Error::new(Kind::Invalid, format!("invalid NFS directory cursor ({} bytes)", token.len()))),
     }
 }
 

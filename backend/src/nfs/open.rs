@@ -121,7 +121,7 @@ impl OpenFile for NfsFile {
                 return self.shared.fresh(&self.file, attributes).await;
             }
             let server = &self.shared.address;
-            tracing::warn!(server, pieces = pieces.len(), "the server restarted, sending uncommitted data again");
+            tracing::warn!(%server, pieces = pieces.len(), "the server restarted, sending uncommitted data again");
             counter!("efc_nfs_resent_total").increment(pieces.len() as u64);
         }
         let text = format!("{} keeps restarting, so writes cannot be committed", self.shared.address);

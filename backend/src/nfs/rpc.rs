@@ -19,6 +19,7 @@
 //!   the reply is copied (see [`SCRATCH_BYTES`]).
 //! - WRITE data is not copied. It stays separate from its frame, and one vectored write sends both.
 
+use super::host::Endpoint;
 use super::outgoing::Outgoing;
 use super::xdr::{Reader, garbled};
 use crate::progress::{SendMeter, while_sending};
@@ -27,21 +28,18 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use efc_common::span::{self, TimedSpan};
 use efc_common::task::TaskGroup;
 use efc_common::user::{Actor, GROUPS_MAX, User};
-use efc_common::{Error, Kind, Result, Retry};
+use efc_common::{Error, Kind, Result};
 use nfs3_types::rpc::{auth_unix, call_body, msg_body, opaque_auth, rpc_msg};
 use nfs3_types::xdr_codec::{Opaque, Pack};
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::future::Future;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 /// The maximum size of a reply: the largest READ (1 MiB) or directory page, plus headers.
 pub(super) const REPLY_BYTES_MAX: usize = 1024 * 1024 + 64 * 1024;
@@ -92,7 +90,7 @@ struct Waiting {
 /// The state shared by one connection's callers, writer task and reader task. It persists across
 /// reconnects.
 struct ConnectionSlot {
-    address: String,
+    address: Endpoint,
     timeout: Duration,
     permits: Semaphore,
     waiting: Mutex<HashMap<u32, Waiting>>,
@@ -107,7 +105,7 @@ struct ConnectionSlot {
 /// An RPC client with several connections to one server program.
 pub(super) struct RpcClient {
     program: Program,
-    address: String,
+    address: Endpoint,
     timeout: Duration,
     /// The name of this host, which is part of each credential.
     host: Vec<u8>,
@@ -127,13 +125,13 @@ impl Drop for WaitingGuard<'_> {
 }
 
 impl RpcClient {
-    /// Creates a client for `program` at `address` (`host:port`). It does not connect until the
+    /// Creates a client for `program` at `address`. It does not connect until the
     /// first call. `timeout` applies to each call and each connection attempt.
-    pub(super) fn new(program: Program, address: &str, connections: usize, timeout: Duration) -> RpcClient {
+    pub(super) fn new(program: Program, address: &Endpoint, connections: usize, timeout: Duration) -> RpcClient {
         let tasks = TaskGroup::new();
         let slots = (0..connections.max(1)).map(|_| {
             let slot = Arc::new(ConnectionSlot {
-                address: address.into(),
+                address: address.clone(),
                 timeout,
                 permits: Semaphore::new(CALLS_MAX),
                 waiting: Mutex::default(),
@@ -147,7 +145,7 @@ impl RpcClient {
         });
         RpcClient {
             program,
-            address: address.into(),
+            address: address.clone(),
             timeout,
             host: host_name(),
             slots: slots.collect(),
@@ -157,8 +155,11 @@ impl RpcClient {
         }
     }
 
-    /// Returns the server's `host:port`.
-    pub(super) fn address(&self) -> &str {
+    pub(super) fn connections(&self) -> usize {
+        self.slots.len()
+    }
+
+    pub(super) fn address(&self) -> &Endpoint {
         &self.address
     }
 
@@ -192,7 +193,24 @@ impl RpcClient {
         tail: &[u8],
         patience: Duration,
     ) -> Result<Reader> {
-        let (slot, queue) = &self.slots[self.next_slot.fetch_add(1, Relaxed) % self.slots.len()];
+        let connection = self.next_slot.fetch_add(1, Relaxed) % self.slots.len();
+        self.call_over(connection, procedure, arguments, payload, tail, patience).await
+    }
+
+    /// Like [`Self::call_with`], on the connection with this index.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::call`].
+    pub(super) async fn call_over(
+        &self,
+        connection: usize,
+        procedure: u32,
+        arguments: &impl Pack,
+        payload: Bytes,
+        tail: &[u8],
+        patience: Duration,
+    ) -> Result<Reader> {
+        let (slot, queue) = &self.slots[connection];
         let xid = self.xid.fetch_add(1, Relaxed);
         let _span = TimedSpan::begin(tracing::debug_span!(
             target: span::TARGET,
@@ -368,7 +386,7 @@ async fn write_calls(slot: Arc<ConnectionSlot>, mut calls: mpsc::Receiver<Queued
             continue;
         }
         number += 1;
-        let stream = match open(&slot.address, slot.timeout).await {
+        let stream = match slot.address.connect(slot.timeout).await {
             Ok(stream) => stream,
             Err(e) => {
                 refuse(first, &e);
@@ -521,67 +539,4 @@ impl Records {
 
 fn closed() -> Error {
     Error::new(Kind::Unavailable, "the server closed it")
-}
-
-/// Connects to `address`, from a reserved port (below 1024) if permitted. Many servers default to
-/// `secure` exports, which reject other ports.
-async fn open(address: &str, time_limit: Duration) -> Result<TcpStream> {
-    let found = within(time_limit, address, async { Ok(lookup_host(address).await?.collect::<Vec<_>>()) }).await;
-    // DNS failures can be transient, so report them as retryable.
-    let addresses = found.map_err(|e| {
-        let text = format!("cannot find the address of {address}; is the host name right?");
-        Error::new(Kind::Unavailable, text).caused_by(e)
-    })?;
-    let mut last = Error::new(Kind::Unavailable, format!("the name {address} has no address"));
-    for a in addresses {
-        match within(time_limit, address, dial(a)).await {
-            Ok(stream) => {
-                stream.set_nodelay(true)?;
-                let keepalive = socket2::TcpKeepalive::new()
-                    .with_time(Duration::from_secs(20))
-                    .with_interval(Duration::from_secs(5))
-                    .with_retries(4);
-                socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
-                return Ok(stream);
-            }
-            Err(e) => {
-                last = Error::new(
-                    Kind::Unavailable,
-                    format!("cannot connect to {address}; is the host right and the port open?"),
-                )
-                .with_retry(Retry::Later)
-                .caused_by(e);
-            }
-        }
-    }
-    Err(last)
-}
-
-async fn within<T>(time_limit: Duration, address: &str, work: impl Future<Output = Result<T>>) -> Result<T> {
-    match timeout(time_limit, work).await {
-        Ok(done) => done,
-        Err(_) => Err(Error::new(Kind::Timeout, format!("{address} did not answer within {time_limit:?}"))),
-    }
-}
-
-/// Tries up to 64 reserved source ports, then falls back to an ephemeral port.
-async fn dial(to: SocketAddr) -> Result<TcpStream> {
-    use std::io::ErrorKind as K;
-    let start = rand::random_range(0..400u16);
-    for i in 0..64u16 {
-        let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        let mut from = to;
-        from.set_ip(if to.is_ipv4() { [0u8; 4].into() } else { [0u16; 8].into() });
-        from.set_port(1023 - (start + i) % 400);
-        match socket.bind(from) {
-            Ok(()) => {}
-            Err(e) if e.kind() == K::AddrInUse => continue,
-            Err(_) => break,
-        }
-        match socket.connect(to).await {
-            Err(e) if matches!(e.kind(), K::AddrInUse | K::AddrNotAvailable) => continue,
-            other => return Ok(other?),
-        }
-    }
-    Ok(TcpStream::connect(to).await?)
 }

@@ -84,6 +84,11 @@ pub(super) fn is_noent_or_stale(e: &Error) -> bool {
     matches!(e.context("status"), Some("2" | "70"))
 }
 
+/// Returns whether a listing must start again.
+pub(super) fn is_bad_cookie(e: &Error) -> bool {
+    matches!(e.context("status"), Some("10003" | "10027"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

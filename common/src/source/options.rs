@@ -103,7 +103,8 @@ pub const OPTIONS: &[SourceOption] = &[
     SourceOption {
         name: "vers",
         kinds: &[Nfs],
-        help: "NFS version: 3, 4.1, 4.2, or 4 for the newer of those (default: 3 if the export has it, else 4)",
+        help: "NFS version: 3, 4.1, 4.2, or 4 for the newer of those (default: that of the cluster's other mounts, \
+            else 3 in a cluster or with mount_port, else 4)",
     },
     SourceOption {
         name: "nfs_domain",

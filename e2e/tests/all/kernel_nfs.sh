@@ -58,6 +58,41 @@ for path in /run/export /; do
   efc umount ours
 done
 
+# Three clients without a cluster share a counter and a database.
+mkdir second
+for mount in ours second; do
+  efc mount nfs://127.0.0.1/ $mount -o "rw,cache_memory=64MiB,data_dir=/run/state-$mount"
+done
+# The arguments run while the lock is held.
+add() { { flock 9; read -r n <&9; "${@:2}"; echo $((n + 1)) 1<>"$1/counter"; } 9<>"$1/counter"; }
+insert() { sqlite3 -cmd '.timeout 120000' "$1/db" 'begin immediate' 'insert into t select count(*) from t' "${@:2}" commit; }
+beside() {
+  local waiters=() mount
+  for mount in kernel second; do
+    { add $mount; insert $mount; } 9>&- &
+    waiters+=($!)
+  done
+  "$@"
+  echo "${waiters[@]}" >waiters
+}
+settle() { local pid; for pid in $(<waiters); do wait "$pid"; done; }
+crash() { kill -9 "$(efc stats ours --json | jq .pid)"; }
+restart() { rpc.nfsd 0; serve; }
+echo 0 >export/counter
+sqlite3 export/db 'create table t(n integer primary key)'
+beside eval 'add ours; insert ours'
+settle
+for event in crash restart; do
+  add ours beside $event
+  settle
+done
+beside insert ours ".shell kill -9 $(efc stats ours --json | jq .pid)"
+settle
+[ "$(<export/counter)" = 11 ]
+[ "$(sqlite3 export/db 'pragma integrity_check' 'select count(*), max(n) from t' | xargs)" = 'ok 10|9' ]
+efc umount ours
+efc umount second
+
 as() { setpriv --reuid "$1" --regid "$1" --clear-groups "${@:2}"; }
 refused() { [[ $("$@" 2>&1 || true) = *'Permission denied' ]]; }
 acls() { (cd "$1"; getfacl -n . ./* ./*/*); }

@@ -36,6 +36,7 @@ mod masters;
 mod memory;
 mod mount_errors;
 mod names;
+mod nfs_client;
 mod node;
 mod oddities;
 mod operations;

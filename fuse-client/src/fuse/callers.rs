@@ -6,15 +6,20 @@
 //!
 //! A thread that is not visible in the mount's pid namespace has id 0 and cannot be inspected.
 
+use efc_common::recent::Recent;
 use efc_common::user::{GROUPS_MAX, User};
 use efc_vfs::users::Users;
 use efc_vfs::{Announcer, Caller, Descriptor, Locking, SetIdRights};
+use parking_lot::Mutex;
 use rustix::thread::CapabilitySet;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
 
 /// How many times to check whether a thread has blocked after sending its request.
 const BLOCKED_POLLS_MAX: usize = 100;
+/// How long it is remembered whether a thread has an idmapped mount.
+const MOUNTS_TTL: Duration = Duration::from_secs(1);
 const NOBODY: u32 = 65_534;
 
 /// Returns the number and the arguments of the system call in which a thread waits.
@@ -156,10 +161,32 @@ pub(super) fn user(by: &Caller, group: Option<u32>, users: &Users) -> Option<Use
         };
         return Some(User { uid, gid, groups });
     };
+    // No request says through which mount it has come, or how that maps ids. The kernel has checked
+    // the mapped user, so the server need not.
+    let is_checked = users.keeps_permissions() && !users.limits_root();
+    if is_checked && by.ids.is_none() && user.uid != 0 && may_be_mapped_by_host(by.pid) {
+        return None;
+    }
     if let Some(at) = user.groups.iter().position(|gid| Some(*gid) == group).filter(|at| *at >= GROUPS_MAX) {
         user.groups.swap(0, at);
     }
     Some(user)
+}
+
+/// Returns whether a thread of our user namespace can reach an idmapped mount of ours.
+fn may_be_mapped_by_host(thread: u32) -> bool {
+    // The mount table of a host can be long.
+    static KNOWN: LazyLock<Mutex<Recent<u32, (Instant, bool)>>> = LazyLock::new(|| Mutex::new(Recent::new(1024)));
+    if let Some((_, known)) = KNOWN.lock().get(&thread).filter(|(at, _)| at.elapsed() < MOUNTS_TTL) {
+        return *known;
+    }
+    let table = |process: &str| fs_err::read_to_string(format!("/proc/{process}/mountinfo")).unwrap_or_default();
+    let theirs = table(&thread.to_string());
+    let is_mapped = theirs.contains("idmapped")
+        && namespace(&thread.to_string()) == namespace("self")
+        && has_idmapped_mount(&theirs, &table("self"));
+    KNOWN.lock().insert(thread, (Instant::now(), is_mapped));
+    is_mapped
 }
 
 /// Returns who has made an announcement. A caller of whom nothing is known counts as `nobody`.

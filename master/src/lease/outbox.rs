@@ -98,7 +98,8 @@ mod tests {
     async fn a_renewal_passes_a_flood_of_lock_notices() {
         let (outbox, messages) = Outbox::new();
         let file = LockFile::new(SourceId([0; 16]), b"file").expect("a short name");
-        let notice = ServerMessage::Lock(LockNotice::Acknowledged { file, owner: LockOwner(1), version: 1 });
+        let notice =
+            ServerMessage::Lock(LockNotice::Acknowledged { file, owner: LockOwner(1), version: 1, takes_spans: true });
         for _ in 0..3 * NOTICE_QUEUE {
             outbox.send(&notice);
         }

@@ -8,6 +8,7 @@ mod callers;
 mod certificates;
 mod changes;
 mod convert;
+mod exports;
 mod leases;
 mod pool;
 mod recovery;
@@ -51,6 +52,7 @@ pub(crate) struct MasterService {
     heartbeats: Arc<Heartbeats>,
     lease_server: Arc<LeaseServer>,
     allowances: Allowances,
+    arrivals: exports::Arrivals,
     changes: tokio::sync::watch::Sender<changes::ChangeLog>,
     /// Those that no recall has announced, for the mounts that hold leases.
     tenants_changes: tokio::sync::watch::Sender<changes::ChangeLog>,
@@ -91,6 +93,7 @@ impl MasterService {
             heartbeats,
             lease_server,
             allowances: Allowances::default(),
+            arrivals: exports::Arrivals::default(),
             changes: changes::ChangeLog::shared(),
             tenants_changes: changes::ChangeLog::shared(),
             grace,
@@ -253,6 +256,7 @@ impl MasterService {
         self.node.require_leader()?;
         check_text("client", &r.client)?;
         check_text("dataset", &r.dataset)?;
+        check_text("export", &r.export)?;
         if (r.resume == 0) != (r.incarnation == 0) {
             return Err(Error::new(Kind::Invalid, "resuming a session requires both its id and its incarnation"));
         }
@@ -265,10 +269,12 @@ impl MasterService {
             incarnation: Incarnation(r.incarnation),
             lease_ms: welcome.map_or(0, |w| w.lease.as_millis() as u64),
             owner,
+            export: r.export.clone(),
         };
         let CommandOutcome::Session { session, incarnation } = self.telemetry.propose(command, "").await? else {
             return Err(unexpected());
         };
+        self.arrivals.end(&r.export);
         self.heartbeats.record_session(session, incarnation);
         Ok(OpenSessionReply {
             session: session.0,
@@ -453,6 +459,10 @@ impl Cluster for MasterService {
             Ok(access) => self.record_usage_and_grant(r.into_inner(), access).await,
             Err(e) => Err(e),
         })
+    }
+
+    async fn join_export(&self, r: Request<JoinExportRequest>) -> RpcResult<JoinExportReply> {
+        respond(self.join(r.into_inner()))
     }
 
     async fn open_session(&self, r: Request<OpenSessionRequest>) -> RpcResult<OpenSessionReply> {

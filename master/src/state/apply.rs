@@ -38,7 +38,7 @@ impl State {
                 }
                 CommandOutcome::Done
             }
-            Command::OpenSession { client, dataset, resume, incarnation, lease_ms, owner } => {
+            Command::OpenSession { client, dataset, resume, incarnation, lease_ms, owner, export } => {
                 let opened = SessionRecord {
                     id: *resume,
                     incarnation: *incarnation,
@@ -46,6 +46,7 @@ impl State {
                     dataset: dataset.clone(),
                     lease_ms: *lease_ms,
                     owner: owner.clone(),
+                    export: export.clone(),
                     replicas: None,
                 };
                 self.open_session(opened)

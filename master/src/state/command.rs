@@ -58,6 +58,8 @@ pub(crate) enum Command {
         /// The name of the caller's owner key.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         owner: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        export: String,
     },
     /// Ends a session because its client has unmounted.
     CloseSession { session: SessionId, incarnation: Incarnation },

@@ -136,6 +136,9 @@ pub(crate) struct SessionRecord {
     /// The name of the key that may use the session. See [`efc_proto::owner`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) owner: String,
+    /// The NFS export that the mount uses, as it has described it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) export: String,
     /// Who holds the session's unflushed files, if anybody does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) replicas: Option<ReplicaSet>,

@@ -157,7 +157,15 @@ mod tests {
         let (client, dataset, resume, incarnation, owner) = Default::default();
         let session = SessionId(1);
         let set = ReplicaSet { id: 7, prefix: vec![0; 16], workers: vec![a.clone(), b.clone()] };
-        s.apply(&Command::OpenSession { client, dataset, resume, incarnation, lease_ms: 1, owner });
+        s.apply(&Command::OpenSession {
+            client,
+            dataset,
+            resume,
+            incarnation,
+            lease_ms: 1,
+            owner,
+            export: String::new(),
+        });
         s.apply(&Command::SetReplicas { session, incarnation: Incarnation(1), set });
         let mut after = |command: Command| {
             s.apply(&command);

@@ -84,7 +84,8 @@ fn command() -> impl Strategy<Value = Command> {
             resume: SessionId(s),
             incarnation,
             lease_ms,
-            owner: String::new()
+            owner: String::new(),
+            export: String::new()
         }),
         Just(Command::StartEpoch),
         (0u64..5, inc.clone())
@@ -259,6 +260,7 @@ fn open(resume: u64, incarnation: u64) -> Command {
         incarnation: Incarnation(incarnation),
         lease_ms: 0,
         owner: String::new(),
+        export: String::new(),
     }
 }
 

@@ -262,8 +262,14 @@ pub struct LockState {
     pub held: ::prost::alloc::vec::Vec<LockRange>,
     #[prost(message, repeated, tag = "6")]
     pub requests: ::prost::alloc::vec::Vec<LockRequest>,
+    /// If set, `held` describes only `spans`, and the other bytes are as in the previous state.
+    #[prost(bool, tag = "7")]
+    pub is_partial: bool,
+    #[prost(message, repeated, tag = "8")]
+    pub spans: ::prost::alloc::vec::Vec<LockRange>,
 }
-/// Acknowledges one version of a LockState.
+/// Acknowledges one version of a LockState. Later ones may be partial only after `takes_spans`,
+/// because an embedded master keeps its version through an upgrade of its mount.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LockAck {
     #[prost(bytes = "bytes", tag = "1")]
@@ -272,6 +278,8 @@ pub struct LockAck {
     pub owner: u64,
     #[prost(uint64, tag = "3")]
     pub version: u64,
+    #[prost(bool, tag = "4")]
+    pub takes_spans: bool,
 }
 /// The result of a lock request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1060,6 +1068,19 @@ pub mod volume_allowance {
         }
     }
 }
+/// Mounts describe an export by a text that only they interpret.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JoinExportRequest {
+    #[prost(string, tag = "1")]
+    pub export: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub compared: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JoinExportReply {
+    #[prost(string, repeated, tag = "1")]
+    pub others: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenSessionRequest {
     /// Formatted as host:pid:mountpoint.
@@ -1078,6 +1099,9 @@ pub struct OpenSessionRequest {
     /// Whether the session uses leases, and expires with them.
     #[prost(bool, tag = "5")]
     pub leases: bool,
+    /// See JoinExportRequest. Empty for other sources.
+    #[prost(string, tag = "6")]
+    pub export: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenSessionReply {
@@ -2082,6 +2106,32 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// ---- client sessions (leader) ----
+        /// Returns the NFS exports in use that the caller has yet to compare with its own. If there are
+        /// none, the caller's export counts as in use until its session has had time to open.
+        pub async fn join_export(
+            &mut self,
+            request: impl tonic::IntoRequest<super::JoinExportRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::JoinExportReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/JoinExport",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "JoinExport"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn open_session(
             &mut self,
             request: impl tonic::IntoRequest<super::OpenSessionRequest>,
@@ -2750,6 +2800,12 @@ pub mod cluster_server {
             request: tonic::Request<super::UseVolumesRequest>,
         ) -> std::result::Result<tonic::Response<super::UseVolumesReply>, tonic::Status>;
         /// ---- client sessions (leader) ----
+        /// Returns the NFS exports in use that the caller has yet to compare with its own. If there are
+        /// none, the caller's export counts as in use until its session has had time to open.
+        async fn join_export(
+            &self,
+            request: tonic::Request<super::JoinExportRequest>,
+        ) -> std::result::Result<tonic::Response<super::JoinExportReply>, tonic::Status>;
         async fn open_session(
             &self,
             request: tonic::Request<super::OpenSessionRequest>,
@@ -4176,6 +4232,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UseVolumesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/JoinExport" => {
+                    #[allow(non_camel_case_types)]
+                    struct JoinExportSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::JoinExportRequest>
+                    for JoinExportSvc<T> {
+                        type Response = super::JoinExportReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::JoinExportRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::join_export(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = JoinExportSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -132,6 +132,12 @@ pub struct Locks {
     /// The inode that `descriptor` refers to, or 0 if it is not set.
     #[prost(uint64, tag = "4")]
     pub inode: u64,
+    /// Set while the NAS may have locks of this owner, even if `state` has none.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub locator: ::prost::bytes::Bytes,
+    /// For whom the NAS has opened the file.
+    #[prost(message, optional, tag = "6")]
+    pub user: ::core::option::Option<super::data::User>,
 }
 /// A record that is journaled before a change at the origin that must not run twice.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

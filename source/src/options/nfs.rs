@@ -5,9 +5,9 @@ use efc_common::{Error, Kind, Result};
 type Item = (String, Option<String>);
 
 /// Options that tune the kernel's client, or that ask for what EFC does anyway.
-const HARMLESS: &str = "ac nocto bg fg retry intr nointr rsize wsize bsize namlen tcp mountproto mountvers addr \
-    clientaddr mountaddr resvport noresvport rdirplus nordirplus sharecache nosharecache fsc nofsc nolock \
-    local_lock sloppy softreval nosoftreval nomigration";
+const HARMLESS: &str = "ac bg fg retry intr nointr rsize wsize bsize namlen tcp mountproto mountvers addr \
+    clientaddr mountaddr resvport noresvport rdirplus nordirplus sharecache nosharecache fsc nofsc sloppy \
+    softreval nosoftreval nomigration";
 
 /// A list of options after its translation.
 #[derive(Debug, Default, PartialEq)]
@@ -16,6 +16,8 @@ pub(super) struct Translation {
     pub(super) options: Vec<Item>,
     /// The name of one of the kernel's options, if there were any.
     pub(super) example: Option<String>,
+    pub(super) allows_local_locks: bool,
+    pub(super) skips_cto: bool,
 }
 
 /// Replaces the kernel's options with EFC's, and leaves all others as they are.
@@ -51,15 +53,16 @@ pub(super) fn translate(given: Vec<Item>) -> Result<Translation> {
             ("actimeo", _) => set(&["acregmin", "acregmax"], text),
             ("noac", "") => set(&["acregmin", "acregmax"], "0"),
             ("cto" | "lookupcache", _) if is_consistency_chosen => {
-                return Err(refused(
-                    "remove it, or write consistency=cto, which gives up the cluster's leases and locks",
-                ));
+                return Err(refused("remove it, or write consistency=cto, which gives up the cluster's leases"));
             }
             ("cto", "") | ("lookupcache", "none" | "pos" | "positive") => set(&["consistency"], "cto"),
             ("sec", _) if text.split(':').any(|flavor| flavor == "sys") => {}
             ("sec", _) => return Err(refused("EFC does not speak Kerberos; use sec=sys")),
             ("udp" | "rdma" | "proto" | "xprtsec", _) => return Err(refused("EFC speaks NFS only over plain TCP")),
-            ("lock", _) => return Err(refused("EFC's locks do not reach the server or its other clients; remove it")),
+            ("lock", "") | ("local_lock", "none") => done.allows_local_locks = false,
+            ("nolock", "") | ("local_lock", "all" | "flock" | "posix") => done.allows_local_locks = true,
+            ("local_lock", _) => return Err(refused("must be all, flock, posix or none")),
+            ("nocto", "") => done.skips_cto = true,
             ("migration" | "mounthost", _) => return Err(refused("EFC does not support it; remove it")),
             _ if HARMLESS.split(' ').any(|harmless| harmless == name) => {}
             _ => {
@@ -96,7 +99,8 @@ mod tests {
 
     #[test]
     fn what_cannot_be_honoured_is_refused_by_name() {
-        for theirs in ["sec=krb5p", "proto=rdma", "udp", "xprtsec=tls", "lock", "timeo=x", "cto,rw,master=m:1"] {
+        for theirs in ["sec=krb5p", "proto=rdma", "udp", "xprtsec=tls", "local_lock=x", "timeo=x", "cto,rw,master=m:1"]
+        {
             let given = split(&[theirs.into()]);
             let name = format!("`{}`", given[0].0);
             assert!(translate(given).is_err_and(|e| e.message().contains(&name)), "{theirs}");

@@ -10,11 +10,12 @@
 //! the mount ignore earlier requests too (see [`super::DirState::refresh`]).
 
 use super::state::InodeState;
+use super::written::{COPY_FOLLOWS_FOR, Written};
 use super::{CHANGED, Children, Dentry, Inode, InodeMode, LOST, Namespace};
 use crate::validity::{Floor, Stamp};
 use bytes::Bytes;
 use efc_common::identity::{Identity, Relation, is_provisional};
-use efc_common::node::{Attr, FileKind, Node};
+use efc_common::node::{Attr, FileKind, Node, Time};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,6 +27,9 @@ pub const PEEKED: &[u8] = b"\xffpeeked";
 /// An upper bound on how long a reply from the origin can take.
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(600);
 
+/// After this many seconds by our clock, no further change can get the same ctime.
+const SETTLING_SECS: u64 = 2;
+
 /// Tracks the local changes to one inode.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
@@ -33,6 +37,7 @@ pub(super) struct Changes {
     overlapped: bool,
     /// Raised when a change ends.
     pub(super) ended: Floor,
+    pub(super) written: Written,
 }
 
 impl Changes {
@@ -62,6 +67,8 @@ pub enum Update {
 pub struct ChangeGuard {
     inode: Arc<Inode>,
     finished: bool,
+    /// See [`COPY_FOLLOWS_FOR`].
+    is_soon: bool,
 }
 
 impl ChangeGuard {
@@ -99,6 +106,10 @@ impl ChangeGuard {
                 if !alone && node.attr.ctime < before.attr.ctime {
                     node = before.node();
                 }
+                changes.written.follow(&before.version, &node);
+                if !self.is_soon && node.version != before.version {
+                    changes.written = Written::default();
+                }
                 self.inode.note_rights(&before.attr, &node.attr);
                 // Keep the inode's locator, because a concurrent rename may have updated it.
                 state.set(
@@ -106,7 +117,10 @@ impl ChangeGuard {
                     before.stamp.after_change(if alone { ttl } else { Duration::ZERO }),
                 );
             }
-            None => state.set(before.node(), before.stamp.expired()),
+            None => {
+                changes.written = Written::default();
+                state.set(before.node(), before.stamp.expired());
+            }
         }
     }
 }
@@ -157,7 +171,8 @@ impl Inode {
         changes.running += 1;
         changes.overlapped |= changes.running > 1;
         drop(changes);
-        ChangeGuard { inode: self.clone(), finished: false }
+        let is_soon = self.state.read().stamp().asked.elapsed() < COPY_FOLLOWS_FOR;
+        ChangeGuard { inode: self.clone(), finished: false, is_soon }
     }
 
     /// Returns whether a reply from the origin may be older than what is already known.
@@ -210,6 +225,20 @@ impl Inode {
     /// Content must not be cached by version until the tick has passed.
     pub fn is_racy(&self, pause: Duration) -> bool {
         self.has(CHANGED) && self.state.read().changes().1.age() < pause
+    }
+
+    /// Returns whether the version is too old for a further change to get the same one.
+    pub(crate) fn is_settled(&self) -> bool {
+        Time::now().secs.abs_diff(self.current().attr.ctime.secs) > SETTLING_SECS
+    }
+
+    /// Treats the version as racy, because another client may just have changed the file.
+    pub(crate) fn distrust_version(&self) {
+        self.set(CHANGED);
+        let active = self.active();
+        let mut changes = active.changes.lock();
+        changes.ended.raise();
+        changes.written = Written::default();
     }
 
     /// Replaces the locator, which is the file's key, handle or path at the origin.

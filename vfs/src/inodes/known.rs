@@ -142,6 +142,7 @@ impl Inode {
     pub fn invalidate(&self) {
         self.set_name_verified(false);
         self.name_generation.store(0, Ordering::Release);
+        self.forget_written();
         self.expire();
     }
 }

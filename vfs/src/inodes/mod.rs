@@ -35,6 +35,7 @@ mod table;
 #[cfg(test)]
 pub(crate) mod tests;
 mod times;
+pub(crate) mod written;
 
 use crate::journal::Journal;
 use crate::validity::Stamp;

@@ -79,6 +79,7 @@ impl Namespace {
             *active.shown_ctime.lock() = Some((node.attr.ctime, ctime));
             if changes.running == 0 && is_placeholder(&now.version) {
                 new = node.clone();
+                changes.written.follow(&now.version, node);
             }
         }
         changes.ended.raise();

@@ -191,7 +191,7 @@ impl Leases {
         let shared = Arc::new(LeaseDriver {
             base: Instant::now(),
             inner: Mutex::new(inner),
-            locks: LockTracker::new(link.clone(), journal, locks),
+            locks: LockTracker::new(Some(link.clone()), journal, locks),
             link,
             last,
             stand_in,

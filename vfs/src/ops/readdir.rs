@@ -8,6 +8,7 @@ use super::leases::freshness::RequestGuards;
 use super::open_dirs::Holder;
 use crate::inodes::Inode;
 use crate::inodes::listing::Listing;
+use crate::ops::meta::invalidate::Outdated;
 use crate::pending::is_upload;
 use crate::validity::Freshness;
 use crate::{DirPage, EntryOut, NodeAttr, OpenOut, attr};
@@ -91,6 +92,24 @@ impl FsCore {
     pub(crate) fn open_dir(&self, dir: &Inode, fh: u64, open: OpenDir) -> OpenOut {
         self.keep_open_dir(fh, dir, fh, open);
         OpenOut { fh, ..OpenOut::default() }
+    }
+
+    /// Fetches the first entries for a new handle. A close-to-open mount checks a cached listing.
+    pub(crate) async fn read_dir_at_open(&self, dir: &Inode, freshness: Freshness) -> Result<OpenDir> {
+        let known = dir.current();
+        let begun = freshness.stamp().asked;
+        let open = self.read_dir(dir, 0, None, freshness).await?;
+        let listed = open.listing.stamp().asked;
+        if !self.leasing.asks_at_open || listed >= begun {
+            return Ok(open);
+        }
+        // The known ctime vouches only for a listing that was made after it was seen.
+        if listed >= known.stamp.asked && self.source.getattr(&known.locator).await?.attr.ctime == known.attr.ctime {
+            return Ok(open);
+        }
+        self.meta.invalidate(dir, Outdated::Names);
+        self.meta.invalidate(dir, Outdated::Attributes);
+        self.read_dir(dir, 0, None, freshness).await
     }
 
     /// Fetches the entries for a read at `offset`. `earlier` is what the handle has had so far.

@@ -263,7 +263,8 @@ impl Vfs {
         let s = &self.shared;
         let fh = s.next_listing();
         s.with_inode(node, |dir| {
-            if !s.source.users().needs_check(&dir, Right::Read)
+            if !s.leasing.asks_at_open
+                && !s.source.users().needs_check(&dir, Right::Read)
                 && s.meta.unconfirmed(&dir).is_empty()
                 && let Some(guards) = s.leasing.try_guard_names(&dir)
                 && let Some(listing) = s.directories.snapshot(&dir)
@@ -273,7 +274,7 @@ impl Vfs {
             s.dispatch("opendir", node, move |s, dir| async move {
                 s.source.users().check(&dir, Right::Read).await?;
                 let guards = s.meta.guard_listing(&dir).await?;
-                let open = s.read_dir(&dir, 0, None, guards.freshness).await?;
+                let open = s.read_dir_at_open(&dir, guards.freshness).await?;
                 Ok((s.open_dir(&dir, fh, open), guards))
             })
         })
@@ -568,7 +569,8 @@ impl Vfs {
             let done = tokio::select! {
                 biased;
                 done = s.locks.set_lock(by, &inode, fh, owner, range, wait) => done?,
-                () = cancelled => Err(LockRefusal::Interrupted),
+                // Programs do not repeat an unlock.
+                () = cancelled, if range.kind != libc::F_UNLCK => Err(LockRefusal::Interrupted),
             };
             Ok((done, RequestGuards::none()))
         })

@@ -8,6 +8,7 @@ use super::data::open::OpenFiles;
 use super::data::pages::KernelView;
 use super::data::passthrough::{self, Passthrough};
 use super::data::reads::Reads;
+use super::data::server_locks::ServerLocks;
 use super::data::uploads::WritePath;
 use super::data::versions::Versions;
 use super::leases::freshness::{LeaseContext, Leasing};
@@ -27,9 +28,10 @@ use super::takeover::failover::{Handover, Journaling, check_inherited_removals, 
 use super::takeover::recovery::Recovery;
 use super::{FsCore, Vfs, budget};
 use crate::attribute_cache::AttributeCache;
+use crate::inodes::written::WrittenFiles;
 use crate::inodes::{InodeMode, Namespace};
 use crate::lease::{Leases, TableConfig};
-use crate::lock::InheritedLocks;
+use crate::lock::{InheritedLocks, LockTracker};
 use crate::read::announced::Announcements;
 use crate::read::prefetch::Prefetcher;
 use crate::read::source::DataSource;
@@ -39,6 +41,7 @@ use crate::users::Users;
 use crate::validity::Freshness;
 use crate::volumes::Volumes;
 use crate::{Cluster, Config, Downstream, Failover, Keeper, MemoryShares, Origin, SourceItem, journal, pending};
+use efc_backend::locks::LockServer;
 use efc_client::lease::StandIn;
 use efc_common::limit::ByteBudget;
 use efc_common::policy::Consistency;
@@ -112,7 +115,7 @@ impl Vfs {
         let traces = Traces::start(config, &origin, &cluster.peers, state.is_some(), tasks);
         let users = Users::of(config, &origin, backend.clone()).await?;
         let source = DataSource::new(backend, cluster.peers.clone(), config.workers_only);
-        let source = Arc::new(source.of_mount(users, changes.clone()));
+        let source = Arc::new(source.of_mount(users, changes.clone(), config.lease_space));
         let readahead_bytes = config.readahead_bytes;
         let is_hard = origin.spec.is_hard();
         let records_ends = !config.read_write && !source.is_index();
@@ -127,10 +130,25 @@ impl Vfs {
             has_lanes,
             changes,
         };
-        let locks = state.iter().flat_map(|s| &s.locks).map(InheritedLocks::new).collect::<Result<_>>()?;
+        let mut locks = state.iter().flat_map(|s| &s.locks).map(InheritedLocks::new).collect::<Result<_>>()?;
+        let lock_server = config.lock_client.and_then(|client| origin.backend.lock_server(client));
+        let own_locks = (lock_server.is_some() && !config.consistency.is_strict())
+            .then(|| LockTracker::new(None, failover.as_ref().map(|f| f.journal.clone()), std::mem::take(&mut locks)));
         let succession = failover.as_ref().map(|f| f.succession(last, stand_in, locks, state.is_some()));
-        let base =
-            Base { namespace, source, writes, volumes, failover, downstream, reader, ahead_max, traces, attributes };
+        let base = Base {
+            namespace,
+            source,
+            writes,
+            volumes,
+            failover,
+            downstream,
+            reader,
+            ahead_max,
+            traces,
+            attributes,
+            lock_server,
+            own_locks,
+        };
         let shared = Arc::new_cyclic(|shared: &Weak<FsCore>| {
             let leases = lessor.map(|(master, who)| {
                 let holder = Arc::new(shared.clone());
@@ -183,7 +201,10 @@ impl Vfs {
         } else {
             shared.tasks.spawn(FsCore::maintain_open_files(Arc::downgrade(shared)));
         }
-        if shared.leasing.of_reader().is_some() {
+        if let Some(server) = &shared.locks.server {
+            shared.tasks.spawn(ServerLocks::maintain(Arc::downgrade(server)));
+        }
+        if self.is_read_only() && shared.leasing.locks().is_some() {
             shared.tasks.spawn(Locks::release_unwatched(Arc::downgrade(&shared.locks)));
         }
     }
@@ -198,6 +219,9 @@ impl Vfs {
         shared.meta.acls.cache.resize(for_attributes);
         shared.source.limit_cache(for_origin);
         shared.meta.links.targets.resize(for_links);
+        if let Some(written) = &shared.io.written {
+            written.resize(shares.written());
+        }
         shared.names_bytes.store(shares.names, Relaxed);
     }
 
@@ -243,6 +267,8 @@ struct Base {
     ahead_max: u64,
     traces: Arc<Traces>,
     attributes: Arc<AttributeCache>,
+    lock_server: Option<Arc<dyn LockServer>>,
+    own_locks: Option<LockTracker>,
 }
 
 /// Builds a part from the fields that it owns, and from clones of the parts that it `uses`.
@@ -261,8 +287,20 @@ impl FsCore {
         shares: MemoryShares,
         tasks: TaskGroup,
     ) -> FsCore {
-        let Base { namespace, source, writes, volumes, failover, downstream, reader, ahead_max, traces, attributes } =
-            base;
+        let Base {
+            namespace,
+            source,
+            writes,
+            volumes,
+            failover,
+            downstream,
+            reader,
+            ahead_max,
+            traces,
+            attributes,
+            lock_server,
+            own_locks,
+        } = base;
         let ttl = config.consistency.ttl();
         let runtime = tokio::runtime::Handle::current();
         let namespace = Arc::new(namespace);
@@ -270,7 +308,8 @@ impl FsCore {
         let files = Arc::new(OpenFiles::new(failover.as_ref().map(|f| f.journal.clone())));
         let strict = if config.consistency.is_strict() { leases.take() } else { None };
         let usual = Freshness { ttl_min: config.ttl_min, ..Freshness::from_ttl(ttl) };
-        let leasing = part!(Leasing { strict, opens_only: leases, usual } uses namespace, files, tasks);
+        let leasing = part!(Leasing { strict, opens_only: leases, own_locks, asks_at_open: config.asks_at_open, usual }
+            uses namespace, files, tasks);
         let overlay = writes.overlay.clone();
         let may_prefetch = ahead_max > 0;
         let directories =
@@ -304,7 +343,10 @@ impl FsCore {
         let nas = direct.and_then(|o| o.tree.clone());
         let objects = direct.and_then(|o| o.objects.clone());
         let versions = part!(Versions { nas, objects } uses source, kernel, meta, reads);
-        let locks = part!(Locks {} uses source, files, writes, leasing, kernel, meta, versions);
+        let server = lock_server.map(|server| ServerLocks::new(server, handover.clone(), tasks.clone()));
+        let refuses = config.needs_lock_server && server.is_none();
+        let locks = part!(Locks { server, refuses, timeout: config.read_timeout }
+            uses source, files, writes, leasing, kernel, meta, versions);
         let (obstacle, credit) = passthrough::terms(config, origin);
         let credit = credit.into();
         let refusal = Default::default();
@@ -313,7 +355,9 @@ impl FsCore {
             uses source, modes, downstream, quota, handover, meta);
         let deferrals = part!(Deferrals { is_sync: config.is_sync }
             uses namespace, source, files, directories, writes, meta);
-        let io = part!(FileIo {}
+        let keeps_written = origin.spec.kind.is_nas() && config.consistency.is_strict();
+        let written = keeps_written.then(|| WrittenFiles::new(shares.written()));
+        let io = part!(FileIo { written }
             uses namespace, source, files, writes, quota, leasing, handover, kernel, locks, meta, silly, recovery,
             deferrals);
         let edits = part!(Edits { root_exists: OnceCell::new() }

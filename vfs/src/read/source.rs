@@ -57,6 +57,7 @@ pub struct DataSource {
     pub(super) backend: DynBackend,
     catalog: Catalog,
     peers: Peers,
+    origin: SourceId,
     pub(super) workers_only: bool,
     /// Telemetry about recent reads.
     pub activity: Activity,
@@ -77,6 +78,7 @@ impl DataSource {
             users: Users::unchecked(backend.clone()),
             catalog: Catalog::shared(backend.clone(), &peers, workers_only),
             changes: None,
+            origin: peers.origin(),
             backend,
             peers,
             workers_only,
@@ -86,8 +88,8 @@ impl DataSource {
         }
     }
 
-    pub(crate) fn of_mount(self, users: Users, changes: Arc<dyn ChangeLog>) -> Self {
-        DataSource { users, changes: Some(changes), ..self }
+    pub(crate) fn of_mount(self, users: Users, changes: Arc<dyn ChangeLog>, origin: Option<SourceId>) -> Self {
+        DataSource { users, changes: Some(changes), origin: origin.unwrap_or(self.origin), ..self }
     }
 
     /// Returns whether `version` stands for local content, which no worker can read.
@@ -209,7 +211,7 @@ impl DataSource {
 
     /// Returns the id by which all mounts know the origin, whatever their cache scope.
     pub fn origin(&self) -> SourceId {
-        self.peers.origin()
+        self.origin
     }
 
     /// Lists a directory.

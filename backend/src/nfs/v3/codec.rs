@@ -68,6 +68,16 @@ pub(in crate::nfs) fn decode_list(mut r: Reader, from: DirCursor) -> Result<Read
     })
 }
 
+/// Decodes the reply to READDIR, which has neither handles nor attributes.
+pub(in crate::nfs) fn decode_names(mut r: Reader, from: DirCursor) -> Result<ReaddirReply> {
+    attributes(&mut r)?;
+    ReaddirReply::decode(&mut r, from, |r| {
+        let _fileid = r.u64()?;
+        let name = r.opaque(usize::MAX)?;
+        Ok((r.u64()?, ReaddirEntry { name, attributes: None, handle: None }))
+    })
+}
+
 pub(in crate::nfs) fn decode_create(mut r: Reader) -> Result<CreateReply> {
     let handle = r.bool()?.then(|| handle(&mut r)).transpose()?;
     Ok(CreateReply { handle, attributes: attributes(&mut r)?, parent_attributes: after_change(&mut r)? })

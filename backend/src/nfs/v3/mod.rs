@@ -4,6 +4,7 @@ pub(super) mod acl;
 pub(super) mod codec;
 pub(super) mod mount;
 
+use super::host::Endpoint;
 use super::protocol::{
     CreateReply, DirCursor, IoSizes, LookupReply, PAGE_BYTES, Protocol, ReadReply, ReaddirReply, Stat, Verifier,
     WriteReply, link_target, major_and_minor, stable_how,
@@ -16,15 +17,18 @@ use crate::FsStats;
 use crate::tree::{Change, NewKind};
 use async_trait::async_trait;
 use bytes::Bytes;
-use codec::{after_change, attributes, decode_create, decode_list, decode_read, fh, handle, name_in, sattr, stat};
+use codec::{
+    after_change, attributes, decode_create, decode_list, decode_names, decode_read, fh, handle, name_in, sattr, stat,
+};
 use efc_common::acl::{Acl, Acls};
 use efc_common::{Kind, Result};
 use nfs3_types::nfs3::{
     ACCESS3args, COMMIT3args, CREATE3args, FSINFO3resok, FSSTAT3resok, LINK3args, MKDIR3args, MKNOD3args, READ3args,
-    READDIRPLUS3args, RENAME3args, SETATTR3args, SYMLINK3args, cookieverf3, createhow3, devicedata3, mknoddata3,
-    nfspath3, sattrguard3, specdata3, symlinkdata3,
+    READDIR3args, READDIRPLUS3args, RENAME3args, SETATTR3args, SYMLINK3args, cookieverf3, createhow3, devicedata3,
+    mknoddata3, nfspath3, sattrguard3, specdata3, symlinkdata3,
 };
 use nfs3_types::xdr_codec::{Opaque, Pack, Void};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 const NFS: Program = Program { number: 100_003, version: 3, name: "NFSv3" };
@@ -47,28 +51,35 @@ enum Procedure {
     Rmdir = 13,
     Rename = 14,
     Link = 15,
+    Readdir = 16,
     Readdirplus = 17,
     Fsstat = 18,
     Fsinfo = 19,
     Commit = 21,
 }
 
-/// A client of one server, with its connections for NFS and for NFSACL. Only reads and writes
-/// take turns, because one file has few other calls in flight.
-pub(super) struct Nfs3(RpcClient, RpcClient, Turns);
+/// A client of one server.
+pub(super) struct Nfs3 {
+    nfs: RpcClient,
+    acl: RpcClient,
+    /// Only reads and writes take turns, because one file has few other calls in flight.
+    turns: Turns,
+    lacks_readdirplus: AtomicBool,
+}
 
 impl Nfs3 {
-    pub(super) fn new(address: &str, connections: usize, timeout: Duration) -> Nfs3 {
-        Nfs3(
-            RpcClient::new(NFS, address, connections, timeout),
-            RpcClient::new(acl::NFSACL, address, 1, timeout),
-            Turns::new(connections * CALLS_MAX, timeout),
-        )
+    pub(super) fn new(address: &Endpoint, connections: usize, timeout: Duration) -> Nfs3 {
+        Nfs3 {
+            nfs: RpcClient::new(NFS, address, connections, timeout),
+            acl: RpcClient::new(acl::NFSACL, address, 1, timeout),
+            turns: Turns::new(connections * CALLS_MAX, timeout),
+            lacks_readdirplus: AtomicBool::new(false),
+        }
     }
 
     /// Returns whether the server speaks this version.
     pub(super) async fn is_offered(&self) -> Result<bool> {
-        match self.0.call(Procedure::Null as u32, &Void).await {
+        match self.nfs.call(Procedure::Null as u32, &Void).await {
             Err(e) if e.is(Kind::Unsupported) => Ok(false),
             answer => answer.map(|_| true),
         }
@@ -76,7 +87,7 @@ impl Nfs3 {
 
     /// Makes a call, and returns the results that follow a good status.
     async fn call(&self, procedure: Procedure, arguments: impl Pack) -> Result<Reader> {
-        let mut r = self.0.call(procedure as u32, &arguments).await?;
+        let mut r = self.nfs.call(procedure as u32, &arguments).await?;
         check(r.u32()?, 3, procedure).map(|()| r)
     }
 }
@@ -99,15 +110,23 @@ impl Protocol for Nfs3 {
     }
 
     async fn read(&self, file: &[u8], offset: u64, count: u32) -> Result<ReadReply> {
-        let _turn = self.2.take(vec![Subject::file(file)]).await?;
+        let _turn = self.turns.take(vec![Subject::file(file)]).await?;
         decode_read(self.call(Procedure::Read, READ3args { file: fh(file)?, offset, count }).await?, count)
     }
 
     async fn list(&self, dir: &[u8], cursor: DirCursor) -> Result<ReaddirReply> {
         let cookieverf = cookieverf3(cursor.verifier);
         let (dircount, maxcount) = PAGE_BYTES;
-        let arguments = READDIRPLUS3args { dir: fh(dir)?, cookie: cursor.cookie, cookieverf, dircount, maxcount };
-        decode_list(self.call(Procedure::Readdirplus, arguments).await?, cursor)
+        let cookie = cursor.cookie;
+        if !self.lacks_readdirplus.load(Relaxed) {
+            let arguments = READDIRPLUS3args { dir: fh(dir)?, cookie, cookieverf, dircount, maxcount };
+            match self.call(Procedure::Readdirplus, arguments).await {
+                Err(e) if e.is(Kind::Unsupported) => self.lacks_readdirplus.store(true, Relaxed),
+                reply => return decode_list(reply?, cursor),
+            }
+        }
+        let arguments = READDIR3args { dir: fh(dir)?, cookie, cookieverf, count: dircount };
+        decode_names(self.call(Procedure::Readdir, arguments).await?, cursor)
     }
 
     async fn statfs(&self, object: &[u8]) -> Result<FsStats> {
@@ -133,11 +152,11 @@ impl Protocol for Nfs3 {
     }
 
     async fn acls(&self, object: &[u8]) -> Result<Acls> {
-        acl::get(&self.1, object).await
+        acl::get(&self.acl, object).await
     }
 
     async fn set_acls(&self, object: &[u8], is_dir: bool, access: &Acl, default: Option<&Acl>) -> Result<()> {
-        acl::set(&self.1, object, is_dir, access, default).await
+        acl::set(&self.acl, object, is_dir, access, default).await
     }
 
     async fn create(&self, at: (&[u8], &[u8]), kind: &NewKind, with: &Change) -> Result<CreateReply> {
@@ -185,12 +204,12 @@ impl Protocol for Nfs3 {
     }
 
     async fn write(&self, file: &[u8], offset: u64, data: Bytes, stable: bool) -> Result<WriteReply> {
-        let _turn = self.2.take(vec![Subject::file(file)]).await?;
+        let _turn = self.turns.take(vec![Subject::file(file)]).await?;
         let mut head = Encoder::default();
         let len = data.len();
         // The length appears twice, as the count and as the data's length prefix.
         head.opaque(fh(file)?.data.as_ref()).u64(offset).words(&[len as u32, stable_how(stable), len as u32]);
-        let mut r = self.0.call_with(Procedure::Write as u32, &head, data, &[], self.0.timeout()).await?;
+        let mut r = self.nfs.call_with(Procedure::Write as u32, &head, data, &[], self.nfs.timeout()).await?;
         check(r.u32()?, 3, Procedure::Write)?;
         let attributes = after_change(&mut r)?;
         Ok(WriteReply { attributes, ..WriteReply::decode(&mut r, len, stable)? })

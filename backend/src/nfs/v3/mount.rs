@@ -4,6 +4,7 @@
 //! 2). MOUNT version 3 (RFC 1813 appendix I) then returns the handle. The backend mounts when it
 //! first needs the root. Reading by handle works without mounting.
 
+use crate::nfs::host::Endpoint;
 use crate::nfs::rpc::{Program, RpcClient};
 use crate::nfs::xdr::{Reader, garbled};
 use bytes::Bytes;
@@ -34,17 +35,22 @@ pub(in crate::nfs) struct Export {
     pub(in crate::nfs) subpath: String,
 }
 
-/// Mounts `path` on `host`, falling back to the nearest exported ancestor.
+/// Mounts `path` on `server`, falling back to the nearest exported ancestor.
 ///
 /// # Errors
 /// Fails if the server is unreachable or refuses the path. A refusal names the host, the path and
 /// the available exports.
-pub(in crate::nfs) async fn mount(host: &str, port: Option<u16>, path: &str, timeout: Duration) -> Result<Export> {
+pub(in crate::nfs) async fn mount(
+    server: &Endpoint,
+    port: Option<u16>,
+    path: &str,
+    timeout: Duration,
+) -> Result<Export> {
     let port = match port {
         Some(port) => port,
-        None => query_portmapper(host, timeout).await?,
+        None => query_portmapper(server, timeout).await?,
     };
-    let service = RpcClient::new(MOUNT, &format!("{host}:{port}"), 1, timeout);
+    let service = RpcClient::new(MOUNT, &server.with_port(port), 1, timeout);
     let status = match mnt(&service, path).await? {
         Ok(handle) => return Ok(Export { handle, subpath: String::new() }),
         Err(status) => status,
@@ -59,11 +65,12 @@ pub(in crate::nfs) async fn mount(host: &str, port: Option<u16>, path: &str, tim
             return Ok(Export { handle, subpath: below.into() });
         }
     }
-    Err(refusal(status, host, path, &exports))
+    Err(refusal(status, server.host(), path, &exports))
 }
 
-async fn query_portmapper(host: &str, timeout: Duration) -> Result<u16> {
-    let portmapper = RpcClient::new(PORTMAP, &format!("{host}:{PORTMAP_PORT}"), 1, timeout);
+async fn query_portmapper(server: &Endpoint, timeout: Duration) -> Result<u16> {
+    let host = server.host();
+    let portmapper = RpcClient::new(PORTMAP, &server.with_port(PORTMAP_PORT), 1, timeout);
     let what = mapping { prog: MOUNT.number, vers: MOUNT.version, prot: IPPROTO_TCP, port: 0 };
     let reply = portmapper.call(PMAPPROC_GETPORT, &what).await;
     let port =

@@ -22,6 +22,9 @@ pub(super) enum Op {
     Getattr = 9,
     Getfh = 10,
     Link = 11,
+    Lock = 12,
+    Lockt = 13,
+    Locku = 14,
     Lookup = 15,
     Lookupp = 16,
     Nverify = 17,
@@ -37,9 +40,12 @@ pub(super) enum Op {
     Setattr = 34,
     Verify = 37,
     Write = 38,
+    BindConnToSession = 41,
     ExchangeId = 42,
     CreateSession = 43,
+    FreeStateid = 45,
     Sequence = 53,
+    TestStateid = 55,
     ReclaimComplete = 58,
     Allocate = 59,
     Deallocate = 62,
@@ -92,6 +98,8 @@ impl Compound {
 pub(super) struct Results {
     /// The status of the last operation that ran.
     pub(super) status: u32,
+    /// The `sr_status_flags` of the call's SEQUENCE.
+    pub(super) flags: u32,
     left: u32,
     reader: Reader,
 }
@@ -101,7 +109,7 @@ impl Results {
         let status = reader.u32()?;
         let _tag = reader.opaque(usize::MAX)?;
         let left = reader.u32()?;
-        Ok(Results { status, left, reader })
+        Ok(Results { status, flags: 0, left, reader })
     }
 
     /// Moves on to the result of `op`. The results in between must have no content.
@@ -109,10 +117,18 @@ impl Results {
     /// # Errors
     /// Fails with the status of `op`, or of an earlier operation that has failed.
     pub(super) fn of(&mut self, op: Op) -> Result<&mut Reader> {
+        self.of_either(op, 0)
+    }
+
+    /// Like [`Results::of`], but also returns the content that comes with the status `expected`.
+    pub(super) fn of_either(&mut self, op: Op, expected: u32) -> Result<&mut Reader> {
         while self.left > 0 {
             self.left -= 1;
             let number = self.reader.u32()?;
-            check(self.reader.u32()?, 4, op)?;
+            let status = self.reader.u32()?;
+            if status != expected {
+                check(status, 4, op)?;
+            }
             if number == op as u32 {
                 return Ok(&mut self.reader);
             }

@@ -2,17 +2,19 @@
 //!
 //! The client keeps no file open at the server. It reads and writes with the anonymous stateid, and
 //! closes a new file in the call that creates it. A worker or a successor therefore needs only a
-//! handle, and nobody has anything to reclaim after a restart of the server.
+//! handle. Only `locks` has anything to reclaim after a restart of the server.
 
 mod acl;
 mod attributes;
 mod compound;
 mod holes;
+mod locks;
 mod owners;
 mod session;
 
 pub(super) use compound::LOCATOR_PREFIX;
 
+use super::host::Endpoint;
 use super::protocol::{
     CreateReply, DirCursor, IoSizes, LookupReply, PAGE_BYTES, Protocol, ReadReply, ReaddirEntry, ReaddirReply, Stat,
     Verifier, WriteReply, link_target, major_and_minor, stable_how,
@@ -32,6 +34,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use owners::{Ids, Names, Owners, Table};
 use session::Channel;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 const ANONYMOUS_STATEID: [u32; 4] = [0; 4];
@@ -61,13 +64,18 @@ pub(super) struct Nfs4(Channel, Owners);
 impl Nfs4 {
     /// Creates a client that speaks the highest of the minor versions `minors` that the server has.
     pub(super) fn new(
-        address: &str,
+        address: &Endpoint,
         connections: usize,
         timeout: Duration,
         minors: RangeInclusive<u32>,
         domain: Option<&str>,
     ) -> Nfs4 {
-        Nfs4(Channel::new(address, connections, timeout, minors), Owners::new(domain))
+        Nfs4(Channel::new(address, connections, timeout, minors, None), Owners::new(domain))
+    }
+
+    /// See [`crate::Backend::lock_server`].
+    pub(super) fn lock_client(&self, client: u128) -> Arc<locks::LockClient> {
+        Arc::new(locks::LockClient::new(self.0.for_client(client)))
     }
 
     /// Returns the directory above all of the server's exports.
@@ -420,6 +428,7 @@ impl Protocol for Nfs4 {
 pub(super) fn decode_as_everything(reply: impl Fn() -> Reader) {
     let ids = Ids::default();
     _ = (acl::decode(&mut reply(), &ids), Values::decode(&mut reply(), &ids), skip_opened(&mut reply()));
+    _ = locks::denial(&mut reply());
     _ = Results::new(reply()).and_then(|results| holes::position(results, 1, false));
     _ = compound::Results::new(reply()).and_then(|mut results| compound::locator(results.of(Op::Getfh)?));
 }

@@ -85,6 +85,7 @@ impl Caller {
             "NextOrder" => row!(reporter =>),
             "FinishOrder" => row!(() => Client Tenant Worker),
             "UpdateJob" => row!(Job { state: State::Failed.into(), ..victim.job.clone() } => Admin),
+            "JoinExport" => row!(() => Admin Client),
             "Hint" => row!(() => Admin Master Client),
             "TellChanges" => {
                 row!(ChangedPaths { origin: vec![7; 16].into(), paths: vec!["f".into()] } => Admin Client)

@@ -14,6 +14,7 @@ use super::uploads::WritePath;
 use super::versions::CHANGES_MAX;
 use crate::errors::{gone, is_gone, unless_gone};
 use crate::inodes::change::ChangeGuard;
+use crate::inodes::written::WrittenFiles;
 use crate::inodes::{ActiveState, Inode, Namespace, ROOT_ID};
 use crate::ops::dispatch::log;
 use crate::ops::leases::freshness::{LeaseContext, Leasing, RequestGuards};
@@ -65,6 +66,8 @@ impl Drop for RunningWrite<'_> {
 
 /// Opens, writes and closes files.
 pub(crate) struct FileIo {
+    /// Set for a strict mount of a NAS.
+    pub(crate) written: Option<WrittenFiles>,
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) source: Arc<DataSource>,
     pub(crate) files: Arc<OpenFiles>,
@@ -228,10 +231,23 @@ impl FileIo {
     /// On a strict mount, this also refreshes the inode's attributes.
     async fn acquire_open_leases(&self, inode: &Arc<Inode>) -> Result<RequestGuards> {
         let looked_up = inode.current();
+        // While the server lacks changes of this mount, its own view of the file is the newest.
+        let asks = self.leasing.asks_at_open && !self.writes.changes.is_placeholder(&looked_up.version);
+        let at = if asks { inode.dentry() } else { None };
+        if at.is_some() {
+            inode.set_name_verified(false);
+            inode.expire();
+        }
         let guards = self.meta.guard_open(inode).await?;
+        if let Some(at) = &at
+            && inode.dentry().is_none()
+        {
+            self.meta.invalidate(&at.parent, Outdated::Names);
+            return gone();
+        }
         // The kernel makes its inode some time after the reply to LOOKUP. A recall in between finds
         // no inode to invalidate, and the kernel then caches that reply's outdated attributes.
-        if inode.current().attr != looked_up.attr && !self.files.is_open(inode.id) {
+        if inode.current().attr != looked_up.attr && (asks || !self.files.is_open(inode.id)) {
             self.kernel.invalidate_size(inode).await;
         }
         Ok(guards)
@@ -393,6 +409,7 @@ impl FileIo {
         if !appends {
             let reservation = self.quota.reserve_growth(inode, inode.size(), offset + len).await?;
             let change = inode.begin_change();
+            self.written.as_ref().inspect(|written| written.add(inode, offset, &data));
             let node = self.deferrals.write(handle, None, offset, data, must_send).await?;
             reservation.commit(&node);
             change.finish(node, freshness.ttl);
@@ -414,6 +431,7 @@ impl FileIo {
             &self.handover,
             Some(attempt::What::Append(attempt::Append { node: inode.id, offset: end, length: len })),
         )?;
+        self.written.as_ref().inspect(|written| written.add(inode, end, &data));
         let node = self.deferrals.write(handle, Some(now), end, data, must_send).await?;
         reservation.commit(&node);
         change.finish(node, freshness.ttl);
@@ -605,6 +623,7 @@ impl FileIo {
         let reservation =
             self.quota.reserve_growth(&handle.inode, handle.inode.size(), if grows { range.end } else { 0 }).await?;
         let change = handle.inode.begin_change();
+        handle.inode.forget_written();
         let node = handle.actor.clone().run(handle.file.allocate(range, how)).await?;
         reservation.commit(&node);
         change.finish(node, freshness.ttl);

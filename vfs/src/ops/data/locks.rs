@@ -1,4 +1,5 @@
-//! Handles GETLK, SETLK and SETLKW by forwarding them to the masters through [`crate::lock`].
+//! Handles GETLK, SETLK and SETLKW by forwarding them to the masters through [`crate::lock`],
+//! and to a NAS that keeps locks (see `nas_locks.rs`).
 //!
 //! A `flock` arrives as a whole-file lock whose owner is the open file. Locks owned by an open file
 //! end on RELEASE. The POSIX locks of a process end when it closes any descriptor of the file,
@@ -11,11 +12,14 @@
 
 use super::open::OpenFiles;
 use super::pages::KernelView;
+use super::server_locks::ServerLocks;
 use super::uploads::WritePath;
 use super::versions::Versions;
 use crate::errors::unless_gone;
 use crate::inodes::Inode;
-use crate::lock::Requester;
+use crate::lock::{LockTracker, Requester};
+use crate::ops::Vfs;
+use crate::ops::dispatch::log;
 use crate::ops::leases::freshness::{Leasing, RequestGuards};
 use crate::ops::meta::Metadata;
 use crate::read::source::DataSource;
@@ -24,9 +28,15 @@ use efc_common::identity::is_provisional;
 use efc_common::lock::{Lock, LockFile, LockOwner, Verdict, WaitMode};
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Takes and releases advisory locks.
 pub(crate) struct Locks {
+    pub(crate) server: Option<Arc<ServerLocks>>,
+    /// Whether all locks are refused, because they would not keep the origin's other clients out.
+    pub(crate) refuses: bool,
+    /// How long a request that does not wait for other owners may take.
+    pub(crate) timeout: Duration,
     pub(crate) source: Arc<DataSource>,
     pub(crate) files: Arc<OpenFiles>,
     pub(crate) writes: Arc<WritePath>,
@@ -36,7 +46,29 @@ pub(crate) struct Locks {
     pub(crate) versions: Arc<Versions>,
 }
 
+impl Vfs {
+    /// Returns whether the user must pass advisory locks on, instead of keeping them to itself.
+    pub fn takes_locks(&self) -> bool {
+        self.shared.leasing.locks().is_some() || self.shared.locks.refuses
+    }
+}
+
 impl Locks {
+    /// Returns the tracker for a new request, or `None` if that must get ENOLCK.
+    fn admit(&self) -> Option<&LockTracker> {
+        if self.refuses {
+            static EXPLAINED: std::sync::Once = std::sync::Once::new();
+            EXPLAINED.call_once(|| {
+                tracing::warn!(
+                    "a lock is refused, because over NFSv3 it would not keep other hosts out; mount with vers=4, \
+                     or with nolock if no other host uses the files"
+                );
+            });
+            return None;
+        }
+        self.leasing.locks()
+    }
+
     /// Finds the identity of a file for locking, which survives its renames while it is locked.
     /// Also returns the guards that keep other mounts from renaming an object.
     pub(crate) async fn identify(&self, inode: &Arc<Inode>, fh: u64) -> Result<(LockFile, Option<RequestGuards>)> {
@@ -74,7 +106,7 @@ impl Locks {
 
     /// Returns the identity under which this mount holds or awaits a lock on a file.
     pub(crate) fn held_file(&self, inode: &Inode) -> Option<LockFile> {
-        let mut holders = self.leasing.strict.iter().flat_map(|b| b.leases.locks().holders());
+        let mut holders = self.leasing.locks().into_iter().flat_map(LockTracker::holders);
         holders.find(|(fh, _)| self.node_of(*fh) == Some(inode.id)).map(|(_, file)| file)
     }
 
@@ -94,16 +126,14 @@ impl Locks {
         owner: u64,
         range: LockRange,
     ) -> Result<LockResult<LockRange>> {
-        let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
+        let Some(tracker) = self.admit() else { return Ok(Err(LockRefusal::Unavailable)) };
         let lock = lock_from_range(range);
         let ask = async {
             let by = self.requester(inode, owner, fh, range.pid).await?;
-            if !self.meta.namespace.follows() {
-                self.release_ended(leasing.leases.locks());
-            }
-            leasing.leases.locks().lock(&by, lock, WaitMode::Test).await
+            self.release_ended(tracker);
+            self.test(tracker, &by, inode, lock).await
         };
-        Ok(match tokio::time::timeout(leasing.timeout, ask).await {
+        Ok(match tokio::time::timeout(self.timeout, ask).await {
             Err(_) | Ok(Ok(Verdict::TooMany | Verdict::Deadlock)) => Err(LockRefusal::Unavailable),
             Ok(Err(e)) => return Err(e),
             Ok(Ok(Verdict::Granted)) => Ok(LockRange { kind: libc::F_UNLCK, ..range }),
@@ -124,43 +154,39 @@ impl Locks {
         range: LockRange,
         wait: bool,
     ) -> Result<LockResult<()>> {
-        let Some(leasing) = self.leasing.strict.as_ref() else { return Ok(Err(LockRefusal::Unavailable)) };
         if range.kind == libc::F_UNLCK {
-            for lost in self.losses_of(fh) {
-                leasing.leases.locks().forget_loss(lost);
-            }
-            let Some(file) = self.lock_file(inode) else { return Ok(Ok(())) };
-            return Ok(leasing.leases.locks().unlock(&file, LockOwner(owner), range.start, range.end).await);
+            return self.unlock(inode, fh, LockOwner(owner), Lock::span(range.start, range.end)).await;
         }
+        let Some(tracker) = self.admit() else { return Ok(Err(LockRefusal::Unavailable)) };
         let ask = async {
             let pinned = self.pin_key(inode, fh).await?;
             let mut by = self.requester(inode, owner, fh, range.pid).await?;
             let lock = lock_from_range(range);
             let wait_mode = if wait { WaitMode::Wait } else { WaitMode::Try };
             if !self.meta.namespace.follows() {
-                return self.lock_as_reader(leasing.leases.locks(), (caller.pid, by), inode, lock, wait_mode).await;
+                return self.lock_as_reader(tracker, (caller.pid, by), inode, lock, wait_mode).await;
             }
             // Finding the kind of lock requires reading `/proc`, so do it only when it matters.
             let skips_flush = self.files.get(fh).is_ok_and(|handle| !handle.opening.needs_flush());
-            if skips_flush || leasing.leases.locks().is_upgrade(&by, &lock) {
+            if skips_flush || tracker.is_upgrade(&by, &lock) {
                 match self.kernel.downstream.locking(caller.pid).await {
                     Some(Locking::Process(descriptor)) => {
                         by.watched = if skips_flush { Some(descriptor) } else { None }
                     }
-                    Some(Locking::Flock(_)) => by.release_first = leasing.leases.locks().is_upgrade(&by, &lock),
+                    Some(Locking::Flock(_)) => by.release_first = tracker.is_upgrade(&by, &lock),
                     Some(Locking::OpenFile(_)) | None => {}
                 }
             }
-            pinned.during(leasing.leases.locks().lock(&by, lock, wait_mode)).await
+            pinned.during(self.acquire(tracker, &by, inode, lock, wait_mode)).await
         };
         let verdict = tokio::select! {
             verdict = ask => verdict?,
-            () = tokio::time::sleep(leasing.timeout), if !wait => return Ok(Err(LockRefusal::Unavailable)),
+            () = tokio::time::sleep(self.timeout), if !wait => return Ok(Err(LockRefusal::Unavailable)),
         };
         Ok(match verdict {
             Verdict::Granted => {
                 for lost in self.losses_of(fh) {
-                    leasing.leases.locks().forget_loss(lost);
+                    tracker.forget_loss(lost);
                 }
                 Ok(())
             }
@@ -170,10 +196,33 @@ impl Locks {
         })
     }
 
+    /// Handles F_UNLCK. The lock stays if the NAS refuses the changes that it covers.
+    async fn unlock(&self, inode: &Inode, fh: u64, owner: LockOwner, span: Lock) -> Result<LockResult<()>> {
+        let Some(tracker) = self.leasing.locks() else { return Ok(Ok(())) };
+        for lost in self.losses_of(fh) {
+            tracker.forget_loss(lost);
+        }
+        let Some(file) = self.lock_file(inode) else { return Ok(Ok(())) };
+        let key = (file, owner);
+        if tracker.may_unlock(&key, span.start, span.end) {
+            self.release_at_server(tracker, inode, &key, span).await?;
+        }
+        Ok(tracker.unlock(&key.0, owner, span.start, span.end).await)
+    }
+
+    /// Releases all locks of an owner that has closed its file, whatever becomes of the changes.
+    async fn unlock_all(&self, tracker: &LockTracker, inode: &Inode, file: &LockFile, owner: LockOwner) {
+        if let Err(e) = self.release_at_server(tracker, inode, &(file.clone(), owner), Lock::WHOLE).await {
+            log("unlock", inode, &e);
+        }
+        // This splits no range, so it cannot fail.
+        let _ = tracker.unlock(file, owner, 0, u64::MAX).await;
+    }
+
     /// Returns the handles with a lost lock among `fh` and the other handles that its process has
     /// of the same file. A POSIX lock covers I/O through all of them.
     fn losses_of(&self, fh: u64) -> Vec<u64> {
-        let mut lost = self.leasing.strict.as_ref().map(|l| l.leases.locks().lost_handles()).unwrap_or_default();
+        let mut lost = self.leasing.locks().map_or_default(LockTracker::lost_handles);
         lost.retain(|other| {
             let (Ok(a), Ok(b)) = (self.files.get(fh), self.files.get(*other)) else { return false };
             a.fh == b.fh
@@ -187,7 +236,7 @@ impl Locks {
     /// request's leases held, because a lost session is noticed before a new one grants any lease.
     pub(crate) fn check_locks(&self, fh: u64) -> Result<()> {
         if !self.losses_of(fh).is_empty() {
-            let text = "the lock on this file was lost with the mount's session; lock or close the file";
+            let text = "the lock on this file was lost by the masters or the NAS; lock or close the file";
             return Err(Error::new(Kind::Fenced, text));
         }
         Ok(())
@@ -195,21 +244,23 @@ impl Locks {
 
     /// Releases a process's POSIX locks on a file when FLUSH reports a close.
     pub(crate) async fn unlock_owner(&self, inode: &Inode, owner: u64) {
-        let Some(leasing) = self.leasing.strict.as_ref().filter(|b| !b.leases.locks().is_empty()) else { return };
+        let Some(tracker) = self.leasing.locks().filter(|tracker| !tracker.is_empty()) else { return };
         if let Some(file) = self.lock_file(inode) {
-            leasing.leases.locks().unlock_all(&file, LockOwner(owner)).await;
+            self.unlock_all(tracker, inode, &file, LockOwner(owner)).await;
         }
     }
 
     /// Releases the locks tied to a handle when RELEASE reports its final close.
     pub(crate) async fn unlock_handle(&self, fh: u64) {
-        let Some(leasing) = &self.leasing.strict else { return };
-        leasing.leases.locks().forget_loss(fh);
-        if !leasing.leases.locks().is_empty()
+        let Some(tracker) = self.leasing.locks() else { return };
+        tracker.forget_loss(fh);
+        if !tracker.is_empty()
             && let Ok(handle) = self.files.get(fh)
             && let Some(file) = self.lock_file(&handle.inode)
         {
-            leasing.leases.locks().close(&file, fh).await;
+            for owner in tracker.close(&file, fh) {
+                self.unlock_all(tracker, &handle.inode, &file, owner).await;
+            }
         }
     }
 }

@@ -113,13 +113,14 @@ impl Locks {
         }
         by.handle = watch.handle(inode.id);
         by.release_first = matches!(locking, Some(Locking::Flock(_))) && tracker.is_upgrade(&by, &lock);
-        let mut verdict = tracker.lock(&by, lock, wait_mode).await?;
+        let mut verdict = self.acquire(tracker, &by, inode, lock, wait_mode).await?;
         // The holder may be a program of this mount that has just closed its file.
         if matches!(verdict, Verdict::Denied { .. }) && self.release_ended(tracker) {
-            verdict = tracker.lock(&by, lock, wait_mode).await?;
+            verdict = self.acquire(tracker, &by, inode, lock, wait_mode).await?;
         }
         if verdict == Verdict::Granted
-            && let Err(e) = self.versions.follow_under_lock(inode).await
+            && self.server.is_none()
+            && let Err(e) = self.versions.follow_under_lock(inode, false).await
         {
             let _ = tracker.unlock(&by.file, by.owner, lock.start, lock.end).await;
             return Err(e);
@@ -156,6 +157,9 @@ impl Locks {
 
     /// Releases the locks whose files have been closed, and returns whether there were any.
     pub(super) fn release_ended(&self, tracker: &LockTracker) -> bool {
+        if self.meta.namespace.follows() {
+            return tracker.release_closed();
+        }
         let ended = |owners: &[(LockOwner, &BTreeSet<u64>)]| {
             let open = tracker.descriptions.get().and_then(|descriptions| descriptions.open().ok());
             let is_closed = |owner: LockOwner, handle: u64| match Watch::Description.node(handle).zip(open.as_ref()) {
@@ -175,7 +179,7 @@ impl Locks {
         loop {
             sleep(POLL_INTERVAL).await;
             let Some(locks) = locks.upgrade() else { return };
-            let Some(tracker) = locks.leasing.strict.as_ref().map(|leasing| leasing.leases.locks()) else { return };
+            let Some(tracker) = locks.leasing.locks() else { return };
             if !tracker.is_empty() {
                 locks.release_ended(tracker);
             }

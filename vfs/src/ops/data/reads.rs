@@ -1,7 +1,7 @@
 //! Decides where the data for a READ comes from.
 //!
-//! Reads normally use the caches, which are keyed by version. While a file is being written, reads
-//! skip the caches and use the same [`OpenFile`] as the writes.
+//! Reads normally use the caches, which are keyed by version. Just after a write, they skip the
+//! caches and use the same [`OpenFile`] as the writes.
 
 use super::io::VERSIONS_MAX;
 use super::open::OpenFiles;
@@ -139,6 +139,9 @@ impl Reads {
         freshness: Freshness,
     ) -> Result<R::Data> {
         for _ in 0..VERSIONS_MAX {
+            if let Some(data) = inode.read_written(&range).filter(|_| !freshness.ttl.is_zero()) {
+                return Ok(R::copied(data));
+            }
             if let Some(file) = self.uncached(inode) {
                 let size = inode.size();
                 let data = self.read_open(inode, &*file, range.clone()).await?;
@@ -208,8 +211,21 @@ impl Reads {
             let any = || self.files.any(inode.id);
             return self.files.direct(inode).or_else(any).filter(|f| !f.is_clean());
         }
-        let racy = || inode.is_racy(TIMESTAMP_GRANULARITY_MAX).then(|| self.files.any(inode.id)).flatten();
-        self.files.direct(inode).or_else(racy)
+        if inode.is_racy(TIMESTAMP_GRANULARITY_MAX) {
+            return self.files.any(inode.id);
+        }
+        self.files.direct(inode).filter(|_| !self.is_at_rest(inode))
+    }
+
+    /// Returns whether a NAS file that is open for writing has a leased version that can be cached.
+    fn is_at_rest(&self, inode: &Inode) -> bool {
+        self.writes.quirks.is_remote
+            && self.meta.leasing.strict.is_some()
+            && inode.is_fresh()
+            && inode.is_settled()
+            && !self.is_behind(inode)
+            && !inode.is_nameless()
+            && self.files.hidden_names(inode.id) == 0
     }
 
     /// Calls [`crate::read::Reader::try_read`] with the read-ahead size of the file's volume.
@@ -262,7 +278,7 @@ impl Reads {
         range: Range<u64>,
         for_cache: bool,
     ) -> Option<R::Data> {
-        if self.uncached(inode).is_some() || self.is_behind(inode) {
+        if self.uncached(inode).is_some() || self.is_behind(inode) || inode.read_written(&(0..1)).is_some() {
             return None;
         }
         let now = inode.current();

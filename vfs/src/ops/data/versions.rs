@@ -304,12 +304,13 @@ impl Versions {
     ///
     /// # Errors
     /// Returns the origin's error.
-    pub(crate) async fn follow_under_lock(&self, inode: &Arc<Inode>) -> Result<()> {
+    /// `has_changed` means that the NAS has reported another version.
+    pub(crate) async fn follow_under_lock(&self, inode: &Arc<Inode>, has_changed: bool) -> Result<()> {
         let active = inode.active();
         let alone = active.following.lock().await;
         let guards = self.guard(inode).await?;
         self.meta.leasing.confirm_attributes(inode);
-        if !guards.is_uncached() && inode.is_fresh() {
+        if !has_changed && !guards.is_uncached() && inode.is_fresh() {
             return Ok(());
         }
         let old = inode.current();

@@ -16,6 +16,7 @@
 use super::renamed::RenameChannel;
 use crate::inodes::{Inode, Namespace};
 use crate::lease::{LeaseGuard, Leases};
+use crate::lock::LockTracker;
 use crate::ops::data::open::OpenFiles;
 use crate::pending::split;
 use crate::read::source::DataSource;
@@ -373,6 +374,10 @@ pub(crate) struct Leasing {
     pub(crate) strict: Option<LeaseContext>,
     /// The leases of a mount that is not strict, which are all open leases (see `open_leases.rs`).
     pub(crate) opens_only: Option<LeaseContext>,
+    /// The locks of a mount that is not strict, if its NAS keeps them.
+    pub(crate) own_locks: Option<LockTracker>,
+    /// See [`Config::asks_at_open`].
+    pub(crate) asks_at_open: bool,
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) files: Arc<OpenFiles>,
     /// The caching rule that the mount's options give.
@@ -381,6 +386,11 @@ pub(crate) struct Leasing {
 }
 
 impl Leasing {
+    /// Returns the mount's advisory locks, unless the kernel keeps them to itself.
+    pub(crate) fn locks(&self) -> Option<&LockTracker> {
+        self.strict.as_ref().map(|leasing| leasing.leases.locks()).or(self.own_locks.as_ref())
+    }
+
     /// Returns an empty set of guards that allows caching for the `ttl`.
     pub(crate) fn ttl_only(&self) -> RequestGuards {
         RequestGuards::unleased(self.usual)

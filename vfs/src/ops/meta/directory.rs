@@ -179,7 +179,7 @@ impl Directories {
         let Some(node) = &found.node else {
             // A program that opens a NAS file by name must find what another host has just made.
             let was_listed = dir.dir.as_ref().is_some_and(|state| state.was_listed.load(Relaxed));
-            return (was_listed || self.source.shared_listing()).then_some(found);
+            return (was_listed && !self.leasing.asks_at_open || self.source.shared_listing()).then_some(found);
         };
         let (node, stamp) = self.complete_now(node, found.stamp)?;
         let is_too_recent = stamp.is_fresh() && !stamp.of(&node.attr).is_fresh();

@@ -250,7 +250,9 @@ impl Metadata {
             };
             return Some((EntryOut { entry_ttl, ..entry }, guards));
         }
-        self.is_known_absent(dir, name).then(|| (EntryOut::default(), None))
+        // A mount that is making one file after another would otherwise wait twice for each.
+        let must_ask = self.leasing.asks_at_open && !self.directories.is_filling();
+        (!must_ask && self.is_known_absent(dir, name)).then(|| (EntryOut::default(), None))
     }
 
     /// Returns whether `name` is cached as absent under the lease on `dir`.

@@ -553,7 +553,7 @@ impl Edits {
         }
         if let Some(moved) = self.namespace.child(&to.dir, &to.name) {
             // A rename updates the ctime, and therefore the version.
-            self.meta.invalidate(&moved, Outdated::Identity);
+            moved.keeping_written(&node, || self.meta.invalidate(&moved, Outdated::Identity));
             let is_object = self.writes.quirks.identifies_by_key && moved.dir.is_none();
             if is_object && !self.files.is_open(moved.id) && moved.current().version == node.version {
                 // The rename has just returned all attributes of the object, so cache them.

@@ -171,7 +171,7 @@ impl Handover {
     fn snapshot(&self) -> state::Checkpoint {
         let (mut handles, hidden) = self.files.checkpoint();
         handles.extend(self.modes.checkpoint());
-        let locks = self.leasing.strict.as_ref().map(|b| b.leases.locks().checkpoint()).unwrap_or_default();
+        let locks = self.leasing.locks().map_or_default(|tracker| tracker.checkpoint());
         let empty = state::Checkpoint { has_ended_opens: self.modes.has_ended(), ..self.namespace.empty_checkpoint() };
         self.writes.changes.checkpoint(state::Checkpoint { handles, silly_renamed: hidden, locks, ..empty })
     }

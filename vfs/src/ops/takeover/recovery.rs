@@ -292,8 +292,8 @@ impl Recovery {
 
     async fn restore_files(&self, mut state: state::Checkpoint, mut files: HashMap<u64, OwnedFd>) {
         if self.writes.tree.is_none() {
-            if let Some((leasing, descriptions)) = self.leasing.strict.as_ref().zip(files.remove(&ROOT_ID)) {
-                leasing.leases.locks().descriptions.get_or_init(|| Arc::new(descriptions.into()));
+            if let Some((tracker, descriptions)) = self.leasing.locks().zip(files.remove(&ROOT_ID)) {
+                tracker.descriptions.get_or_init(|| Arc::new(descriptions.into()));
             }
             self.handover.modes.restore(&state, |node| files.remove(&node).map(Into::into));
             state.handles.clear();
