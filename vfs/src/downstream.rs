@@ -231,6 +231,11 @@ pub trait Downstream: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether `thread` may wait inside a call that opens a file without creating it.
+    async fn may_open_existing(&self, _thread: u32) -> bool {
+        true
+    }
+
     /// Returns whether `thread` is known to wait inside a call that gets an extended attribute.
     async fn is_getting_xattr(&self, _thread: u32) -> bool {
         false

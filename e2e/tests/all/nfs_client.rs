@@ -91,6 +91,34 @@ fn hosts_without_a_cluster_share_the_locks_of_the_server() -> Result<()> {
 }
 
 #[test]
+fn a_waiter_for_another_hosts_lock_keeps_nobody_out() -> Result<()> {
+    let nas = Nas::start(GaneshaOptions { only_v4: true, ..Default::default() })?;
+    let (theirs, ours) = (nas.mount(&["rw"])?, nas.mount(&["rw"])?);
+    let (held, waiting, sharing) = (open(&theirs, "f"), open(&ours, "f"), open(&ours, "f"));
+    held.lock_shared()?;
+    let waiter = std::thread::spawn(move || waiting.lock());
+    // Nothing shows that a request is polling the server.
+    std::thread::sleep(Duration::from_millis(500));
+    within(TIMEOUT, move || sharing.lock_shared())?;
+    assert!(!waiter.is_finished());
+    held.unlock()?;
+    Ok(within(TIMEOUT, || waiter.join().expect("the waiter"))?)
+}
+
+#[test]
+fn a_mount_that_fills_a_directory_opens_what_another_client_has_added() -> Result<()> {
+    let nas = Nas::start(GaneshaOptions::default())?;
+    let mount = nas.mount(&["rw", &nas.version_3()])?;
+    fs::create_dir(mount.path.join("d"))?;
+    for n in 0..10 {
+        fs::write(mount.path.join(format!("d/ours-{n}")), "")?;
+        fs::write(nas.at(&format!("d/theirs-{n}")), "x")?;
+        assert_eq!(fs::read(mount.path.join(format!("d/theirs-{n}")))?, b"x");
+    }
+    mount.finish(&[])
+}
+
+#[test]
 fn a_lock_outlasts_a_takeover_and_a_restart_of_the_server() -> Result<()> {
     let mut nas = Nas::start(GaneshaOptions { only_v4: true, has_grace: true, ..Default::default() })?;
     let (holder, other) = (nas.mount(&["rw"])?, nas.mount(&["rw"])?);

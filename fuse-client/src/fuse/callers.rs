@@ -20,6 +20,14 @@ use std::time::{Duration, Instant};
 const BLOCKED_POLLS_MAX: usize = 100;
 /// How long it is remembered whether a thread has an idmapped mount.
 const MOUNTS_TTL: Duration = Duration::from_secs(1);
+/// The system calls that open a file by its name.
+const OPENING: &[i64] = &[
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_open,
+    libc::SYS_openat,
+    libc::SYS_openat2,
+    libc::SYS_execve,
+];
 const NOBODY: u32 = 65_534;
 
 /// Returns the number and the arguments of the system call in which a thread waits.
@@ -49,14 +57,21 @@ pub(super) async fn is_writing(thread: u32) -> bool {
 
 /// Returns whether a thread is known to be in a system call that opens a file by its name.
 pub(super) async fn is_opening(thread: u32) -> bool {
-    let opening = [
-        #[cfg(target_arch = "x86_64")]
-        libc::SYS_open,
-        libc::SYS_openat,
-        libc::SYS_openat2,
-        libc::SYS_execve,
-    ];
-    call_number(thread).await.is_some_and(|number| opening.contains(&number))
+    call_number(thread).await.is_some_and(|number| OPENING.contains(&number))
+}
+
+/// Returns whether a thread may be in a system call that opens a file without creating it.
+pub(super) async fn may_open_existing(thread: u32) -> bool {
+    let call = system_call(thread).await.unwrap_or_default();
+    let mut words = call.split_whitespace();
+    match words.next().and_then(|number| number.parse().ok()) {
+        Some(libc::SYS_openat) => {
+            let flags = words.nth(2).and_then(|flags| u64::from_str_radix(flags.strip_prefix("0x")?, 16).ok());
+            flags.is_none_or(|flags| flags & libc::O_CREAT as u64 == 0)
+        }
+        // A worker thread of io_uring shows no call.
+        number => number.is_none_or(|number| number <= 0 || OPENING.contains(&number)),
+    }
 }
 
 /// Returns whether a thread is known to be in a system call that gets an extended attribute.

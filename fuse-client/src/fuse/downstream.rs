@@ -156,6 +156,10 @@ impl Downstream for KernelCache {
         callers::is_opening(thread).await
     }
 
+    async fn may_open_existing(&self, thread: u32) -> bool {
+        callers::may_open_existing(thread).await
+    }
+
     async fn is_getting_xattr(&self, thread: u32) -> bool {
         callers::is_getting_xattr(thread).await
     }

@@ -27,7 +27,7 @@ impl FileSystem for FuseFs {
     }
 
     fn lookup(&self, ctx: &Caller, parent: u64, name: &[u8], reply: Reply<EntryOut>) {
-        send(self.by(ctx, parent, self.vfs.lookup(parent, name)), reply);
+        send(self.by(ctx, parent, self.vfs.lookup_for(ctx.pid, parent, name)), reply);
     }
 
     fn forget(&self, node: u64, count: u64) {

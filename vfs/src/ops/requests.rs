@@ -43,6 +43,11 @@ impl Vfs {
     /// other entry counts as one lookup, and its node stays valid until [`Vfs::forget`] undoes them
     /// all.
     pub fn lookup(&self, parent: u64, name: &[u8]) -> Answer<EntryOut> {
+        self.lookup_for(0, parent, name)
+    }
+
+    /// Like [`Vfs::lookup`], for a `thread` whose system call can be seen.
+    pub fn lookup_for(&self, thread: u32, parent: u64, name: &[u8]) -> Answer<EntryOut> {
         let s = &self.shared;
         let dir = match s.inode(parent) {
             Ok(dir) if dir.dir.is_some() => dir,
@@ -55,16 +60,26 @@ impl Vfs {
         }
         let name = Bytes::copy_from_slice(name);
         let is_guarded = s.meta.is_guarded(&dir, &name);
+        // On a close-to-open mount, a cached absence is no answer for an `open`.
+        let asks = s.leasing.asks_at_open;
+        let is_sure = move |entry: &EntryOut| entry.node != 0 || !asks;
+        let mut may_be_cached = is_guarded;
         if !is_guarded && let Some((entry, guards)) = s.meta.look_up_now(&dir, &name) {
-            s.handover.commit_journal();
-            return Answer::now(entry, guards);
+            if is_sure(&entry) {
+                s.handover.commit_journal();
+                return Answer::now(entry, guards);
+            }
+            may_be_cached = true;
         }
         s.dispatch("lookup", parent, move |s, dir| async move {
             if is_guarded {
                 s.source.users().check_lookup(&dir).await?;
-                if let Some(cached) = s.meta.look_up_now(&dir, &name) {
-                    return Ok(cached);
-                }
+            }
+            if may_be_cached
+                && let Some(cached) = s.meta.look_up_now(&dir, &name)
+                && (is_sure(&cached.0) || !s.kernel.downstream.may_open_existing(thread).await)
+            {
+                return Ok(cached);
             }
             if let Some(peeked) = s.meta.peek_entry(&dir, &name).await? {
                 return Ok(peeked);

@@ -231,7 +231,13 @@ impl LockClient {
         Ok(())
     }
 
-    async fn take(&self, session: &Arc<SlotTable>, holder: &LockHolder, lock: Lock, is_reclaim: bool) -> Result<Outcome> {
+    async fn take(
+        &self,
+        session: &Arc<SlotTable>,
+        holder: &LockHolder,
+        lock: Lock,
+        is_reclaim: bool,
+    ) -> Result<Outcome> {
         self.open(session, holder, if lock.exclusive { SHARE_WRITE } else { SHARE_READ }, is_reclaim).await?;
         let mut c = Compound::on(&holder.locator)?;
         let w = put_range(c.add(Op::Lock).words(&[type_of(lock), is_reclaim.into()]), lock.start, lock.end);

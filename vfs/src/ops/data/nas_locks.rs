@@ -11,7 +11,8 @@ use bytes::Bytes;
 use efc_backend::locks::{LockHolder, Outcome};
 use efc_common::backoff::Backoff;
 use efc_common::lock::{Lock, LockSet, Verdict, WaitMode};
-use efc_common::{Kind, Result};
+use efc_common::user::Actor;
+use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ const POLLS: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_mil
 /// Takes a grant back unless the server has confirmed it.
 struct Unconfirmed<'a> {
     tracker: &'a LockTracker,
-    key: Key,
+    key: &'a Key,
     lock: Lock,
     before: Option<LockSet>,
 }
@@ -29,7 +30,7 @@ struct Unconfirmed<'a> {
 impl Drop for Unconfirmed<'_> {
     fn drop(&mut self) {
         if let Some(before) = &self.before {
-            self.tracker.take_back(&self.key, self.lock, before);
+            self.tracker.take_back(self.key, self.lock, before);
         }
     }
 }
@@ -49,26 +50,44 @@ impl Locks {
         if by.release_first {
             self.release_at_server(tracker, inode, &key, Lock::WHOLE).await?;
         }
-        let before = if by.release_first { LockSet::default() } else { tracker.held(&key, lock) };
         // A shared lock may replace an exclusive one, and the reply's version must include them.
         self.send_changes(inode).await?;
-        let verdict = tracker.lock(by, lock, wait_mode).await?;
-        if verdict != Verdict::Granted {
-            return Ok(verdict);
-        }
-        let mut grant = Unconfirmed { tracker, key, lock, before: Some(before) };
-        let version = match self.lock_at_server(server, &grant, inode, wait_mode).await {
-            Ok(Outcome::Granted(version)) => version,
-            Ok(Outcome::Denied) => return Ok(Verdict::Denied { by: lock, pid: 0 }),
-            Err(e) if matches!(e.kind(), Kind::Stale | Kind::Fenced | Kind::Cancelled) => return Err(e),
-            Err(e) => {
-                tracing::warn!(path = inode.path(), error = %e, "the NAS refuses a lock");
-                return Ok(Verdict::TooMany);
+        let holder = LockHolder { locator: inode.locator(), owner: by.owner };
+        let actor = self.source.users().housekeeper();
+        let mut pauses = POLLS;
+        let attempts = async {
+            loop {
+                let before = if by.release_first { LockSet::default() } else { tracker.held(&key, lock) };
+                let verdict = tracker.lock(by, lock, wait_mode).await?;
+                if verdict != Verdict::Granted {
+                    return Ok(verdict);
+                }
+                let mut grant = Unconfirmed { tracker, key: &key, lock, before: Some(before) };
+                if let Outcome::Granted(version) = self.lock_at_server(server, &grant, inode, &actor).await? {
+                    self.show_newest(inode, &version).await?;
+                    grant.before = None;
+                    return Ok(verdict);
+                }
+                // A waiter must keep nobody out, so it has no grant while it polls.
+                drop(grant);
+                if wait_mode != WaitMode::Wait {
+                    return Ok(Verdict::Denied { by: lock, pid: 0 });
+                }
+                loop {
+                    tokio::time::sleep(pauses.pause()).await;
+                    if server.test(&holder, actor.clone(), lock).await?.is_none() {
+                        break;
+                    }
+                }
             }
         };
-        self.show_newest(inode, &version).await?;
-        grant.before = None;
-        Ok(Verdict::Granted)
+        attempts.await.or_else(|e: Error| {
+            if !matches!(e.kind(), Kind::PermissionDenied | Kind::NotPermitted | Kind::Unsupported | Kind::Invalid) {
+                return Err(e);
+            }
+            tracing::warn!(path = inode.path(), error = %e, "the NAS refuses a lock");
+            Ok(Verdict::TooMany)
+        })
     }
 
     async fn lock_at_server(
@@ -76,24 +95,16 @@ impl Locks {
         server: &Arc<ServerLocks>,
         grant: &Unconfirmed<'_>,
         inode: &Inode,
-        wait_mode: WaitMode,
+        actor: &Actor,
     ) -> Result<Outcome> {
-        let actor = self.source.users().housekeeper();
-        let mut pauses = POLLS;
         loop {
-            let outcome = server.lock(&grant.key, inode.locator(), actor.clone(), grant.lock).await?;
-            if outcome != Outcome::Denied {
-                return Ok(outcome);
-            }
+            let outcome = server.lock(grant.key, inode.locator(), actor.clone(), grant.lock).await?;
             // The holder may be a program of this mount that has just closed its file.
-            let has_ended = self.release_ended(grant.tracker);
-            if server.trim_file(&inode.locator()).await || has_ended {
-                continue;
-            }
-            if wait_mode != WaitMode::Wait {
+            if outcome != Outcome::Denied
+                || !(self.release_ended(grant.tracker) | server.trim_file(&inode.locator()).await)
+            {
                 return Ok(outcome);
             }
-            tokio::time::sleep(pauses.pause()).await;
         }
     }
 

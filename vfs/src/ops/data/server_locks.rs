@@ -64,7 +64,11 @@ impl ServerLocks {
     }
 
     /// Runs `work` alone for `holder`, and to its end even if the caller is cancelled.
-    async fn in_turn<T, F>(self: &Arc<Self>, holder: &LockHolder, work: impl FnOnce(Arc<Self>, LockHolder) -> F) -> Result<T>
+    async fn in_turn<T, F>(
+        self: &Arc<Self>,
+        holder: &LockHolder,
+        work: impl FnOnce(Arc<Self>, LockHolder) -> F,
+    ) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
