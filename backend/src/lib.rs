@@ -112,6 +112,9 @@ pub struct ListPage {
     /// Names that exist at the origin but cannot be shown, each with the reason. The caller counts
     /// and logs them.
     pub hidden: Vec<(Bytes, &'static str)>,
+    /// Whether a bucket's directory has a stored mode that may keep some users out. Only the first
+    /// page says so.
+    pub is_private: bool,
 }
 
 /// The result of one request for everything below a directory.

@@ -450,6 +450,7 @@ impl Encoder {
     }
 
     fn add(&mut self, page: ListPage) {
+        self.part.is_private |= page.is_private;
         for e in &page.entries {
             self.entry(e);
         }

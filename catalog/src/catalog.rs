@@ -95,6 +95,7 @@ impl Catalog {
         let mut _counted;
         while let Some(page) = pages.try_next().await? {
             all.entries.extend(page.entries);
+            all.is_private |= page.is_private;
             self.in_flight.fetch_add(all.entries.bytes(), Relaxed);
             _counted = Counted(&self.in_flight, all.entries.bytes());
             all.hidden.extend(page.hidden.into_iter().map(|(name, reason)| (name, reason.into())));

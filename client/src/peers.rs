@@ -188,6 +188,8 @@ pub struct SharedListing {
     pub entries: Entries,
     /// Names at the origin that cannot be shown as files, each with the reason.
     pub hidden: Vec<(Bytes, String)>,
+    /// Whether the directory has a stored mode that may keep some users out.
+    pub is_private: bool,
     /// For [`ListAhead::Subtree`], the locator and all entries of each listed directory.
     pub below: Vec<(Bytes, Entries)>,
     /// For [`Peers::scan`], the cursor of the next page.
@@ -563,6 +565,7 @@ fn add_listing(listing: &mut SharedListing, frame: Frame) -> Result<()> {
     let part =
         data::Entries::decode(frame.bulk).map_err(|e| Error::new(Kind::Corrupt, "malformed listing").caused_by(e))?;
     listing.next = part.next;
+    listing.is_private |= part.is_private;
     for e in part.entries {
         listing.entries.push(&entry_from_wire(e)?);
     }

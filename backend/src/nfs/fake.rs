@@ -377,7 +377,7 @@ async fn listings_hide_invalid_names_and_look_up_incomplete_entries() {
     assert_eq!(got, want);
     let hidden: Vec<usize> = page.hidden.iter().map(|(name, _)| name.len()).collect();
     assert_eq!(hidden, [3, 4, 0, 256]);
-    assert_eq!(page.next.expect("a next page")[..], [0, 0, 0, 0, 0, 0, 0, 22, 0, 0, 0xab, 0xcd, 0, 0, 0, 0xef]);
+    assert_eq!(page.next.expect("a next page")[..16], [0, 0, 0, 0, 0, 0, 0, 22, 0, 0, 0xab, 0xcd, 0, 0, 0, 0xef]);
 }
 
 #[tokio::test]

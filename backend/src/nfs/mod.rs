@@ -289,7 +289,7 @@ impl Backend for Nfs {
             .try_filter_map(|e| async move { Ok(e) })
             .try_collect()
             .await?;
-        Ok(ListPage { entries, next, hidden })
+        Ok(ListPage { entries, next, hidden, is_private: false })
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {

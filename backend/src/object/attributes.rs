@@ -50,6 +50,26 @@ enum Marker {
     PlainBefore(i64),
 }
 
+/// What a marker means for a listing of its directory.
+#[derive(Default)]
+pub(super) struct MarkerFacts {
+    /// Whether the entries may have attributes.
+    pub(super) has_attributes: bool,
+    /// See [`ListPage::is_private`].
+    pub(super) is_private: bool,
+}
+
+impl MarkerFacts {
+    fn of(marker: &Metadata) -> MarkerFacts {
+        let is_open = marker.is_public() && marker.mode.is_none_or(|mode| mode & 0o111 == 0o111);
+        MarkerFacts { has_attributes: marker.signals_attributes(), is_private: !is_open }
+    }
+
+    fn unread(has_attributes: bool) -> MarkerFacts {
+        MarkerFacts { has_attributes, is_private: false }
+    }
+}
+
 impl AttributeCache {
     pub(super) fn new(bytes: u64) -> AttributeCache {
         let dirs = bytes / ENTRY_BYTES / 16;
@@ -125,39 +145,38 @@ impl ObjectBackend {
         }
     }
 
-    /// Returns whether the entries of `dir` may have attributes. `listing` must be the directory's
-    /// first page.
-    pub(super) async fn may_have_attributes(&self, dir: &[u8], listing: &ListResponse) -> Result<bool> {
+    /// Finds the marker of `dir`, whose first page is `listing`.
+    pub(super) async fn first_page_marker(&self, dir: &[u8], listing: &ListResponse) -> Result<MarkerFacts> {
         if dir.is_empty() {
             let marker = marker_of(&Bytes::new());
             let last = listing.objects.iter().map(|o| &o.key).chain(&listing.prefixes).max();
             let is_passed = listing.next.is_none() || last.is_some_and(|last| last[..] >= marker[..]);
             return match is_passed {
-                true => Ok(listing.prefixes.iter().any(|p| p[..] == marker[..])),
-                false => self.marker_signals_attributes(&marker).await,
+                true => Ok(MarkerFacts::unread(listing.prefixes.iter().any(|p| p[..] == marker[..]))),
+                false => self.read_marker(&marker).await,
             };
         }
-        let Some(marker) = listing.objects.first().filter(|o| o.key == dir) else { return Ok(false) };
+        let Some(marker) = listing.objects.first().filter(|o| o.key == dir) else { return Ok(MarkerFacts::default()) };
         let node = directory_node(dir.to_vec(), marker.version.mtime_secs);
         let known = self.attribute_cache.read().objects.get(&key(&node));
         match known {
-            Some(known) => Ok(known.signals_attributes()),
-            None => self.marker_signals_attributes(&node.locator).await,
+            Some(known) => Ok(MarkerFacts::of(&known)),
+            None => self.read_marker(&node.locator).await,
         }
     }
 
-    async fn marker_signals_attributes(&self, marker: &Bytes) -> Result<bool> {
-        match self.fetch_attributes(marker).await {
-            Ok((_, metadata)) => Ok(metadata.signals_attributes()),
-            Err(e) if e.is(Kind::NotFound) => Ok(false),
-            Err(e) if e.reason() == Some(Reason::CustomerKey) => Ok(true),
+    async fn read_marker(&self, marker: &Bytes) -> Result<MarkerFacts> {
+        Ok(MarkerFacts::unread(match self.fetch_attributes(marker).await {
+            Ok((_, metadata)) => return Ok(MarkerFacts::of(&metadata)),
+            Err(e) if e.is(Kind::NotFound) => false,
+            Err(e) if e.reason() == Some(Reason::CustomerKey) => true,
             // Some policies make the store refuse missing keys too, so only a listing can tell.
             Err(e) if e.is(Kind::PermissionDenied) => match self.list_from_key(marker).await {
-                Err(e) if e.is(Kind::PermissionDenied) => Ok(false),
-                listing => Ok(has_marker(marker, &listing?)),
+                Err(e) if e.is(Kind::PermissionDenied) => false,
+                listing => has_marker(marker, &listing?),
             },
-            Err(e) => Err(e),
-        }
+            Err(e) => return Err(e),
+        }))
     }
 
     /// Like [`Self::complete`], but for one node found by a lookup in `dir`. Leaves the node
@@ -172,7 +191,7 @@ impl ObjectBackend {
             }
             _ => {
                 let asked = self.client.store_time();
-                let has_attributes = self.marker_signals_attributes(&marker_of(dir)).await?;
+                let has_attributes = self.read_marker(&marker_of(dir)).await?.has_attributes;
                 self.note_marker(dir, has_attributes, asked);
                 has_attributes
             }

@@ -138,6 +138,7 @@ impl Objects for ObjectBackend {
             entries: listing.objects.into_iter().map(entry).collect(),
             next: listing.next.map(|token| Cursor { token, ..Cursor::default() }.encode()),
             hidden: listing.unusable.into_iter().map(|(key, why)| (key.into(), why)).collect(),
+            is_private: false,
         })
     }
 }

@@ -269,9 +269,13 @@ impl Backend for ObjectBackend {
         {
             return Err(Error::new(Kind::NotFound, "no key has this prefix any more"));
         }
-        let has_attributes =
-            cursor.has_attributes || from.is_none() && self.may_have_attributes(prefix, &listing).await?;
+        let marker = match from {
+            None => self.first_page_marker(prefix, &listing).await?,
+            Some(_) => attributes::MarkerFacts { has_attributes: cursor.has_attributes, is_private: false },
+        };
+        let has_attributes = marker.has_attributes;
         let mut page = directory::page(prefix, listing, Cursor { has_attributes, ..cursor });
+        page.is_private = marker.is_private;
         if has_attributes {
             self.complete(&mut page);
         }

@@ -86,7 +86,7 @@ async fn list(backend: &ObjectBackend, dir: &Bytes) -> BTreeMap<Vec<u8>, Node> {
     let mut all = BTreeMap::new();
     let mut from = None;
     loop {
-        let ListPage { entries, next, hidden } = backend.list(dir, from).await.expect("list");
+        let ListPage { entries, next, hidden, .. } = backend.list(dir, from).await.expect("list");
         assert_eq!(hidden, []);
         for e in entries {
             assert!(all.insert(e.name.to_vec(), e.node).is_none(), "{} twice", e.name.escape_ascii());

@@ -162,7 +162,7 @@ impl Backend for Handle {
         let dirs = self.origin.dirs.lock();
         let pages = dirs.get(dir).ok_or_else(|| Error::new(Kind::NotFound, "no such directory"))?;
         let next = (at + 1 < pages.len()).then(|| Bytes::from((at + 1).to_string()));
-        Ok(ListPage { entries: pages.get(at).cloned().unwrap_or_default(), next, hidden: Vec::new() })
+        Ok(ListPage { entries: pages.get(at).cloned().unwrap_or_default(), next, ..ListPage::default() })
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {

@@ -95,7 +95,7 @@ impl Backend for SnapshotBackend {
         let mut found = index.entries(ranks.start..ranks.end.min(ranks.start.saturating_add(PAGE_ENTRIES + 1))).await?;
         let next = (found.len() as u64 > PAGE_ENTRIES).then(|| found.pop()).flatten().map(|entry| entry.name());
         let entries = found.into_iter().map(|entry| Entry { name: entry.name(), node: shown(entry) }).collect();
-        Ok(ListPage { entries, next, hidden: Vec::new() })
+        Ok(ListPage { entries, next, ..ListPage::default() })
     }
 
     async fn read(&self, locator: &Bytes, version: &Bytes, range: Range<u64>) -> Result<ByteStream> {

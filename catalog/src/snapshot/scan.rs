@@ -219,7 +219,12 @@ impl Scanner {
                 Ok(listing) => {
                     let hidden =
                         listing.hidden.into_iter().map(|(name, _)| (name, "it cannot be shown as a file")).collect();
-                    return Ok(ListPage { entries: listing.entries.iter().collect(), next: listing.next, hidden });
+                    return Ok(ListPage {
+                        entries: listing.entries.iter().collect(),
+                        next: listing.next,
+                        hidden,
+                        is_private: false,
+                    });
                 }
                 Err(e) => refusal = Some(e),
             }

@@ -83,7 +83,10 @@ fn modes_of_other_tools_hold_on_a_read_only_mount_and_public_files_pay_nothing()
         let metadata = [("mode", mode), ("uid", 1000), ("gid", 3000)].map(|(key, n)| (key, n.to_string()));
         pool.store.put_with("b", format!("home/{name}"), format!("{name} "), &metadata);
     }
-    let read = "cd home; cat own group all 2>/dev/null || true";
+    let closed = [("mode", 0o40750), ("uid", 1000), ("gid", 3000)].map(|(key, n)| (key, n.to_string()));
+    pool.store.put_with("b", "home/team/", "", &closed);
+    pool.store.put("b", "home/team/plain", "team");
+    let read = "cd home; cat own group all team/plain 2>/dev/null || true";
     // The second mount finds the files in the workers, and root fills its page cache first.
     for first in [STRANGER, ROOT] {
         let mount = pool.mount(&key, "ro")?;
@@ -92,7 +95,7 @@ fn modes_of_other_tools_hold_on_a_read_only_mount_and_public_files_pay_nothing()
         assert_eq!(run_as(STRANGER, &mount.path, &format!("cd home; /usr/bin/python3 -c \"{get_acls}\"")), "");
         run_as(first, &mount.path, read);
         let seen = [STRANGER, MEMBER, OWNER, ROOT].map(|user| run_as(user, &mount.path, read));
-        assert_eq!(seen, ["all", "group all", "own group all", "own group all"]);
+        assert_eq!(seen, ["all", "group all team", "own group all team", "own group all team"]);
         let [gets, heads] = pool.epoch(&mount, STRANGER);
         assert_eq!([gets, heads], [if first == ROOT { 0 } else { FILES }, 0]);
     }

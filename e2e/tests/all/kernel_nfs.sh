@@ -16,6 +16,9 @@ mount -t nfsd nfsd /proc/fs/nfsd
 rpcbind
 exportfs -i -o rw,no_root_squash,no_subtree_check,fsid=0 127.0.0.1:/run/export
 rpc.mountd
+# Without its record of clients, the server lets nobody reclaim a lock.
+mount -t rpc_pipefs none /var/lib/nfs/rpc_pipefs
+nfsdcld -p /var/lib/nfs/rpc_pipefs
 serve() { rpc.nfsd --grace-time 10 --lease-time 10 4; }
 serve
 mount -t nfs4 -o noac 127.0.0.1:/ kernel

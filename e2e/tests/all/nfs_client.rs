@@ -91,6 +91,26 @@ fn hosts_without_a_cluster_share_the_locks_of_the_server() -> Result<()> {
 }
 
 #[test]
+fn a_user_locks_her_private_file_although_the_server_squashes_root() -> Result<()> {
+    let nas = Nas::start(GaneshaOptions { only_v4: true, root_squash: true, ..Default::default() })?;
+    run_in(nas.dir.path(), "sh", &["-c", "chmod 755 .; install -m 600 -o 1000 /dev/null own"]);
+    let mount = nas.mount(&["rw"])?;
+    assert_eq!(crate::permissions::run_as((1000, ""), &mount.path, "flock own echo locked"), "locked");
+    mount.finish(&[])
+}
+
+#[test]
+fn an_upgrade_cannot_change_the_version_of_nfs() -> Result<()> {
+    let nas = Nas::start(GaneshaOptions::default())?;
+    fs::write(nas.at("f"), "x")?;
+    let mount = nas.mount(&["rw", &nas.version_3()])?;
+    let mut upgrade = std::process::Command::new(efc_e2e::program("efc")?);
+    assert!(!upgrade.arg("upgrade").arg(&mount.path).args(["-o", "vers=4"]).output()?.status.success());
+    assert_eq!(fs::read(mount.path.join("f"))?, b"x");
+    mount.unmount()
+}
+
+#[test]
 fn a_waiter_for_another_hosts_lock_keeps_nobody_out() -> Result<()> {
     let nas = Nas::start(GaneshaOptions { only_v4: true, ..Default::default() })?;
     let (theirs, ours) = (nas.mount(&["rw"])?, nas.mount(&["rw"])?);

@@ -21,7 +21,7 @@ fn over(origin: &str, work: fn(&Path, &Path)) {
     }
     let server = Ganesha::of_kind(origin, &behind);
     let (url, port) = match &server {
-        Some(s) => (s.url(), format!("mount_port={}", s.mount_port())),
+        Some(s) => (s.url(), format!("mount_port={},nolock", s.mount_port())),
         None => (format!("file://{}", behind.display()), "umask=000".into()),
     };
     let m = Mount::start(&url, &["rw", "cache_memory=64MiB", &port], &[]).expect("mount");

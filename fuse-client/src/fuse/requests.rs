@@ -129,12 +129,12 @@ impl FileSystem for FuseFs {
     }
 
     fn getlk(&self, ctx: &Caller, node: u64, fh: u64, owner: u64, range: LockRange, reply: Reply<LockOut>) {
-        send_as(self.vfs.test_lock(node, fh, owner, range).for_thread(ctx.pid), reply, |had| had.map_err(lock_errno));
+        send_as(self.by(ctx, node, self.vfs.test_lock(node, fh, owner, range)), reply, |had| had.map_err(lock_errno));
     }
 
     fn setlk(&self, ctx: &Caller, node: u64, fh: u64, owner: u64, range: LockRange, wait: bool, reply: Reply<()>) {
         let cancelled = reply.cancelled(wait && range.kind != libc::F_UNLCK);
-        send_as(self.vfs.set_lock(ctx, (node, fh), owner, range, wait, cancelled).for_thread(ctx.pid), reply, |had| {
+        send_as(self.by(ctx, node, self.vfs.set_lock(ctx, (node, fh), owner, range, wait, cancelled)), reply, |had| {
             had.map_err(lock_errno)
         });
     }

@@ -571,6 +571,9 @@ pub struct Entries {
     /// In the reply to `Scan`, the cursor of the next page.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub next: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Whether the directory's stored mode may keep some users out.
+    #[prost(bool, tag = "5")]
+    pub is_private: bool,
 }
 /// The whole listing of one directory.
 #[derive(Clone, PartialEq, ::prost::Message)]

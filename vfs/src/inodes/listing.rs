@@ -24,6 +24,8 @@ pub struct Listing {
     pub is_brief: bool,
     /// Whether the origin has further names, which cannot be shown.
     pub lacks_names: bool,
+    /// See [`efc_backend::ListPage::is_private`].
+    pub is_private: bool,
     stamp: Stamp,
 }
 
@@ -59,12 +61,17 @@ impl Listing {
         all.sort();
         let subdirs = (0..all.len() as u32).filter(|i| all.peek(*i as usize).0 == FileKind::Directory).collect();
         let entries = Sorted { all, subdirs, by_position: OnceLock::new(), digest: OnceLock::new() };
-        Listing { entries: Arc::new(entries), version, is_brief: false, lacks_names: false, stamp }
+        Listing { entries: Arc::new(entries), version, is_brief: false, lacks_names: false, is_private: false, stamp }
     }
 
     /// Records whether the origin has further names, which cannot be shown.
     pub fn lacking_names(self, lacks_names: bool) -> Self {
         Listing { lacks_names, ..self }
+    }
+
+    /// Records whether the directory's stored mode may keep some users out.
+    pub fn private(self, is_private: bool) -> Self {
+        Listing { is_private, ..self }
     }
 
     /// Returns this listing without the names that are `gone`, and with the `new` entries in place
@@ -73,7 +80,7 @@ impl Listing {
         let mut all = self.entries.all.clone();
         all.remove(gone);
         all.extend(new);
-        Listing::new(all, self.version, self.stamp).lacking_names(self.lacks_names)
+        Listing::new(all, self.version, self.stamp).lacking_names(self.lacks_names).private(self.is_private)
     }
 
     /// Returns the same entries with a new validity period, after the origin has confirmed them.

@@ -134,7 +134,7 @@ impl FsCore {
         let (mut start, mut from) = earlier.map_or((STREAM_START, None), |open| (open.end(), open.next));
         loop {
             let stamp = freshness.stamp();
-            let ListPage { entries, next, hidden } = self.source.whole_page(&dir.locator(), from).await?;
+            let ListPage { entries, next, hidden, .. } = self.source.whole_page(&dir.locator(), from).await?;
             lacks_names |= !hidden.is_empty();
             let entries = entries.into_iter().filter(|e| !is_own_name(&e.name)).collect();
             let open =

@@ -584,8 +584,7 @@ impl Vfs {
             let done = tokio::select! {
                 biased;
                 done = s.locks.set_lock(by, &inode, fh, owner, range, wait) => done?,
-                // Programs do not repeat an unlock.
-                () = cancelled, if range.kind != libc::F_UNLCK => Err(LockRefusal::Interrupted),
+                () = cancelled => Err(LockRefusal::Interrupted),
             };
             Ok((done, RequestGuards::none()))
         })

@@ -41,6 +41,7 @@ use crate::users::Users;
 use crate::validity::Freshness;
 use crate::volumes::Volumes;
 use crate::{Cluster, Config, Downstream, Failover, Keeper, MemoryShares, Origin, SourceItem, journal, pending};
+use efc_backend::is_version_4;
 use efc_backend::locks::LockServer;
 use efc_client::lease::StandIn;
 use efc_common::limit::ByteBudget;
@@ -101,6 +102,13 @@ impl Vfs {
             Some(state) => Namespace::restore(state, mode)?,
             None => Namespace::new(origin.root.clone(), mode),
         };
+        let [before, now] = [&namespace.root().locator(), &origin.root.locator].map(|root| is_version_4(root));
+        if origin.tree.is_some() && before != now {
+            return Err(Error::new(
+                Kind::Invalid,
+                "a running mount cannot change between NFSv3 and NFSv4; mount it again",
+            ));
+        }
         let staged = std::mem::take(&mut saved.staged);
         let journaling = |keeper| Journaling::start(keeper, &mut namespace, &*changes, state.as_ref(), staged);
         let failover = keeper.map(journaling).transpose()?;

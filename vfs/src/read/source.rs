@@ -250,7 +250,9 @@ impl DataSource {
             report_hidden(&reply.hidden);
             let mut listing = match known {
                 Some(known) if reply.unchanged => known.renewed(stamp),
-                _ => Listing::new(reply.entries, reply.version, stamp).lacking_names(!reply.hidden.is_empty()),
+                _ => Listing::new(reply.entries, reply.version, stamp)
+                    .lacking_names(!reply.hidden.is_empty())
+                    .private(reply.is_private),
             };
             listing.is_brief = is_brief;
             return Ok(listing);
@@ -258,7 +260,7 @@ impl DataSource {
         let stamp = freshness.stamp();
         let all = self.catalog.list_at_origin(dir, max).await?;
         report_hidden(&all.hidden);
-        Ok(Listing::new(all.entries, 0, stamp).lacking_names(!all.hidden.is_empty()))
+        Ok(Listing::new(all.entries, 0, stamp).lacking_names(!all.hidden.is_empty()).private(all.is_private))
     }
 
     /// Returns the entries of the page of `dir` at the origin's cursor `from`, and the next cursor.
@@ -292,7 +294,9 @@ impl DataSource {
         let Ok(reply) = reply.inspect_err(|e| debug!(error = %e, "cannot list ahead")) else { return Vec::new() };
         let stamp = stamp.backdated(reply.age.min(max_age));
         let lacks_names = !reply.hidden.is_empty();
-        let listing = |entries, version| Arc::new(Listing::new(entries, version, stamp).lacking_names(lacks_names));
+        let listing = |entries, version| {
+            Arc::new(Listing::new(entries, version, stamp).lacking_names(lacks_names).private(reply.is_private))
+        };
         if what == ListAhead::Subtree {
             let inside = reply.below.into_iter().filter(|(below, _)| below.starts_with(dir));
             return inside.map(|(below, entries)| (below, listing(entries, 0))).collect();

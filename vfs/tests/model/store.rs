@@ -241,7 +241,7 @@ impl Backend for StoreLink {
             let mut rest = s.entries(dir).into_iter().filter(|(name, _)| Some(name) > from.as_ref());
             let entries = Vec::from_iter(rest.by_ref().take(PAGE_ENTRIES).map(|(name, node)| Entry { name, node }));
             let next = rest.next().and(entries.last()).map(|last| last.name.clone());
-            Ok(ListPage { entries, next, hidden: Vec::new() })
+            Ok(ListPage { entries, next, ..ListPage::default() })
         };
         self.request(("list", dir), list).await
     }

@@ -4,15 +4,17 @@
 //! A read-only mount shows such a file as its own and readable by all. Before anybody else opens
 //! it, the kernel asks for its ACL. The file's first bytes come with the news whether it is public,
 //! and the `open` is about to need them anyway. Only a private file costs a request, and gets an
-//! ACL that says what its stored mode says.
+//! ACL that says what its stored mode says. For a directory, that news comes with its listing.
 
 use crate::errors::gone;
-use crate::inodes::Inode;
+use crate::inodes::{Inode, ROOT_ID};
 use crate::ops::FsCore;
 use crate::ops::data::pages::{KERNEL_TIMEOUT, attributes_of};
 use crate::read::Buffers;
 use crate::read::activity::ReadCall;
+use crate::users::is_public;
 use crate::validity::Stamp;
+use efc_backend::Right;
 use efc_common::acl::{Acl, Acls, Whom};
 use efc_common::node::{Attr, FileKind};
 use efc_common::{Kind, Result};
@@ -23,12 +25,15 @@ use tokio::time::Instant;
 impl FsCore {
     /// Returns whether `inode` is an object whose mode is unknown, and may keep some users out.
     pub(crate) fn may_hide_mode(&self, inode: &Inode) -> bool {
-        if inode.kind != FileKind::File || self.writes.tree.is_some() || !self.source.hides_modes() {
+        if self.writes.tree.is_some() || !self.source.hides_modes() {
             return false;
         }
         let now = inode.current();
-        if now.is_public || now.attr.mode.is_some() || now.attr.has_xattrs || now.attr.size == 0 {
+        if now.is_public || now.attr.mode.is_some() || now.attr.has_xattrs {
             return false;
+        }
+        if inode.kind != FileKind::File || now.attr.size == 0 {
+            return inode.kind == FileKind::Directory && inode.id != ROOT_ID;
         }
         let is_public = self.source.peers().is_public(now.id(self.source.id()));
         if is_public {
@@ -50,10 +55,7 @@ impl FsCore {
         {
             return Ok(Acls::default());
         }
-        let call = ReadCall { thread, begun: Instant::now(), resent: false };
-        // After an error, the store is asked below.
-        let _ = self.reads.read_cached((call, Buffers), inode, 0..1, None).await;
-        if !self.may_hide_mode(inode) {
+        if self.is_shown_public(inode, thread).await? {
             return Ok(Acls::default());
         }
         let stamp = Stamp::now(self.meta.acls.cache.ttl);
@@ -61,7 +63,7 @@ impl FsCore {
             Err(e) if e.is(Kind::NotFound) => return gone(),
             stored => stored?.attr,
         };
-        if stored.is_public() {
+        if stored.is_public() && (inode.dir.is_none() || is_public(&stored, Right::Search)) {
             inode.set_public(&node);
             return Ok(Acls::default());
         }
@@ -72,26 +74,39 @@ impl FsCore {
         self.meta.acls.insert(&node, None, acls.clone(), stamp);
         Ok(acls)
     }
+
+    /// Fetches what the `thread` is about to need anyway, and returns whether that is public.
+    async fn is_shown_public(&self, inode: &Arc<Inode>, thread: u32) -> Result<bool> {
+        if inode.dir.is_some() {
+            let guards = self.meta.guard_names(inode).await?;
+            let listing = self.directories.get_for_lookup(inode, guards.freshness).await?;
+            return Ok(listing.is_some_and(|listing| !listing.is_private));
+        }
+        let call = ReadCall { thread, begun: Instant::now(), resent: false };
+        // After an error, the caller asks the store.
+        let _ = self.reads.read_cached((call, Buffers), inode, 0..1, None).await;
+        Ok(!self.may_hide_mode(inode))
+    }
 }
 
 /// Returns the list that lets those read whom `stored` and its `own` list let read, on a file that
 /// is shown with another owner and the group `shown_gid`.
 fn enforcing(stored: &Attr, own: Option<Acl>, shown_gid: u32) -> Result<Acl> {
-    const READ: u32 = 4;
-    let real = own.unwrap_or_else(|| Acl::of_mode(0)).with_mode(stored.mode.unwrap_or(0o644));
-    let mask = real.bits(Whom::Mask).unwrap_or(READ);
+    let read = if stored.kind == FileKind::Directory { 5 } else { 4 };
+    let real = own.unwrap_or_else(|| Acl::of_mode(0)).with_mode(stored.mode.unwrap_or(0o200 | read * 0o111));
+    let mask = real.bits(Whom::Mask).unwrap_or(read);
     let mut rules = BTreeMap::new();
     // The owner's entry comes last, because it replaces one that names her.
     for &(whom, bits) in real.rules().iter().rev() {
         match whom {
-            Whom::Owner => _ = rules.insert(Whom::User(stored.uid.unwrap_or(0)), bits & READ),
-            Whom::OwningGroup => *rules.entry(Whom::Group(stored.gid.unwrap_or(0))).or_insert(0) |= bits & mask & READ,
-            Whom::User(_) | Whom::Group(_) => _ = rules.insert(whom, bits & mask & READ),
-            Whom::Others => _ = rules.insert(whom, bits & READ),
+            Whom::Owner => _ = rules.insert(Whom::User(stored.uid.unwrap_or(0)), bits & read),
+            Whom::OwningGroup => *rules.entry(Whom::Group(stored.gid.unwrap_or(0))).or_insert(0) |= bits & mask & read,
+            Whom::User(_) | Whom::Group(_) => _ = rules.insert(whom, bits & mask & read),
+            Whom::Others => _ = rules.insert(whom, bits & read),
             Whom::Mask => {}
         }
     }
-    let for_group = rules.remove(&Whom::Group(shown_gid)).or(real.bits(Whom::Others)).unwrap_or(0) & READ;
-    rules.extend([(Whom::Owner, 6), (Whom::OwningGroup, for_group), (Whom::Mask, READ)]);
+    let for_group = rules.remove(&Whom::Group(shown_gid)).or(real.bits(Whom::Others)).unwrap_or(0) & read;
+    rules.extend([(Whom::Owner, read | 2), (Whom::OwningGroup, for_group), (Whom::Mask, read)]);
     Acl::new(rules.into_iter().collect())
 }

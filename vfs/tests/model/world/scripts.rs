@@ -255,9 +255,10 @@ fn a_removed_object_does_not_go_back_to_what_its_last_writer_saw() {
 #[test]
 fn a_read_that_meets_an_outside_truncation_corrects_the_size() {
     play(NAS, (Strict(TTL), true), async |world, writer, _| {
-        // The file has just been written, so reads do not ask for its version.
+        // The file has just been overwritten, so reads neither have a copy nor ask for its version.
         create(writer, FILE).await;
         let file = writer.open(FILE, libc::O_RDWR).await.expect("open");
+        writer.write(&file, 0, "o".into()).await.and(writer.fsync(&file).await).expect("overwrite");
         assert_eq!(writer.fstat(&file).await.expect("fstat").size, 3);
         let number = world.store.lock().keys[&key_of(FILE)];
         world.store.lock().change(number, |file| file.data = "n".into());

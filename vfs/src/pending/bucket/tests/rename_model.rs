@@ -265,7 +265,7 @@ impl Objects for ModelConnection {
             let keys: Vec<_> = b.below(dir).into_iter().filter(|key| Some(key) > from.as_ref()).collect();
             let entry = |key: &Bytes| Entry { name: key.clone(), node: b.node(key).expect("a listed key") };
             let next = (keys.len() > PAGE_KEYS).then(|| keys[PAGE_KEYS - 1].clone());
-            Ok(ListPage { entries: keys.iter().take(PAGE_KEYS).map(entry).collect(), next, hidden: Vec::new() })
+            Ok(ListPage { entries: keys.iter().take(PAGE_KEYS).map(entry).collect(), next, ..ListPage::default() })
         };
         self.request(list).await
     }
