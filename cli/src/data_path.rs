@@ -312,7 +312,9 @@ async fn sources_of_mount(mountpoint: &Path, context: &Context, store: &StoreArg
     let mut places = resolved.tree.into_submounts();
     // The cache knows a file by its handle, which depends on the version.
     for place in places.iter_mut().filter(|place| mount.nfs4.contains(&place.mounted.spec.url())) {
-        place.mounted.spec.options.entry("vers".into()).or_insert_with(|| "4".into());
+        if matches!(place.mounted.spec.option("vers"), None | Some("3")) {
+            place.mounted.spec.options.insert("vers".into(), "4".into());
+        }
     }
     Ok(Sources { places, dataset, snapshot, consistency: resolved.consistency })
 }

@@ -67,12 +67,11 @@ pub(crate) async fn settle(
     if !spec.kind.is_nas() || source.root.is_none() || cluster.trust.own().is_some_and(|own| own.is_tenant()) {
         return Ok(None);
     }
-    let may_choose = spec.option("vers").is_none();
     let mut export = Export::of(source, spec.id());
     if is_successor {
         // The kernel knows the predecessor's handles.
         if let Some(known) = cluster.remembered.export(&spec.url()).as_deref().and_then(Export::parse) {
-            if may_choose && known.version() != export.version() {
+            if known.version() != export.version() && may_take(source, known.version()) {
                 source.switch_version(known.version()).await?;
             }
             export = Export::of(source, known.lease_space);
@@ -81,7 +80,8 @@ pub(crate) async fn settle(
     }
     // Only version 4 has locks. As in nfs(5), an option for the MOUNT service asks for version 3.
     let prefers_4 = options.masters.is_empty() || options.replaces_kernel_client();
-    if prefers_4 && may_choose && spec.option("mount_port").is_none() && export.version() == "3" {
+    let has_choice = spec.option("vers").is_none() && spec.option("mount_port").is_none();
+    if prefers_4 && has_choice && export.version() == "3" {
         match source.switch_version("4").await {
             Err(e) if e.is(Kind::Timeout) => return Err(e),
             Err(e) => tracing::info!(source = spec.url(), error = %e, "using NFSv3, because version 4 fails"),
@@ -89,16 +89,23 @@ pub(crate) async fn settle(
         }
     }
     if !options.masters.is_empty() {
-        export = join(source, &cluster.master()?, may_choose).await?;
+        export = join(source, &cluster.master()?).await?;
     }
     cluster.remembered.keep_export(spec.url(), export.to_string())?;
     Ok(Some(export))
 }
 
+/// Returns whether `source` may leave its version for `version`. Version 4 has all that version 3
+/// has, so it may override `vers`. The other way would lose the locks at the server.
+fn may_take(source: &ConnectedSource, version: &str) -> bool {
+    version == "4" || source.mounted.spec.option("vers").is_none()
+}
+
 /// Compares `source` with the exports in use, until the masters know of no further one.
-async fn join(source: &mut ConnectedSource, master: &MasterClient, mut may_choose: bool) -> Result<Export> {
+async fn join(source: &mut ConnectedSource, master: &MasterClient) -> Result<Export> {
     let mut own = Export::of(source, source.mounted.spec.id());
     let mut has_company = false;
+    let mut has_switched = false;
     let mut compared = Vec::new();
     loop {
         let texts = master.join_export(own.to_string(), compared.clone()).await;
@@ -131,11 +138,12 @@ async fn join(source: &mut ConnectedSource, master: &MasterClient, mut may_choos
                 ));
             }
             if other.version() != own.version() {
-                if !std::mem::take(&mut may_choose) {
-                    let version = other.version();
+                let version = other.version();
+                if std::mem::replace(&mut has_switched, true) || !may_take(source, version) {
                     return Err(conflict(source, &format!("over NFSv{version}; use vers={version} on all of them")));
                 }
-                source.switch_version(other.version()).await?;
+                tracing::info!(source = source.mounted.spec.url(), version, "using the NFS version of other mounts");
+                source.switch_version(version).await?;
                 own = Export::of(source, own.lease_space);
                 compared.clear();
                 break;

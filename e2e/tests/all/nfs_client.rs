@@ -227,7 +227,7 @@ fn one_export_is_one_source_under_any_name_and_version() -> Result<()> {
     first.unmount().and(second.unmount())?;
 
     let first = Mount::start(&other_name, &["rw,vers=4.1", &masters], &[])?;
-    let second = nas.mount(&["ro", &masters, &port])?;
+    let second = nas.mount(&["ro,vers=3", &masters, &port])?;
     for text in ["one", "two"] {
         fs::write(first.path.join("f"), text)?;
         assert_eq!(fs::read_to_string(second.path.join("f"))?, text);
