@@ -93,7 +93,7 @@ impl FsCore {
 /// is shown with another owner and the group `shown_gid`.
 fn enforcing(stored: &Attr, own: Option<Acl>, shown_gid: u32) -> Result<Acl> {
     let read = if stored.kind == FileKind::Directory { 5 } else { 4 };
-    let real = own.unwrap_or_else(|| Acl::of_mode(0)).with_mode(stored.mode.unwrap_or(0o200 | read * 0o111));
+    let real = own.unwrap_or_else(|| Acl::of_mode(0)).with_mode(stored.mode.unwrap_or(0o200 | (read * 0o111)));
     let mask = real.bits(Whom::Mask).unwrap_or(read);
     let mut rules = BTreeMap::new();
     // The owner's entry comes last, because it replaces one that names her.
