@@ -16,7 +16,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from hosts import EFC, HUB, TOOLS, Host, KiB, MiB, admin, cluster, each, gaps, quantile, sh, timed
-from nas_jobs import make_table, scan_twice, write_and_read
+from nas_jobs import make_table
 
 EXPERIMENTS = {}
 HERE = os.path.dirname(os.path.abspath(__file__))
@@ -203,14 +203,14 @@ def nasjobs():
     def seconds(job, latency_ms):
         origin = nas.at(latency_ms)
         host.mount(origin, "rw")
-        start = time.monotonic()
-        job(host.path(origin, ""))
-        return time.monotonic() - start
+        # SQLite resolves links in a path, so it cannot enter the host through /proc.
+        program = f'import nas_jobs; nas_jobs.{job}("/run/{origin.name}")'
+        return timed(host.run, f"cd {HERE} && {sys.executable} -B -c '{program}'")
 
     theirs = kernel_calls()
     # The jobs have few round trips, so only a long one stands out from their CPU time.
     far_ms = 10 * PROBE_MS
-    for name, job in ("sqlite", scan_twice), ("readback", write_and_read):
+    for name, job in ("sqlite", "scan_twice"), ("readback", "write_and_read"):
         waits = max(seconds(job, NAS_MS + far_ms) - seconds(job, NAS_MS), 0) * 1000 / far_ms
         result(f"{name}: round trips; the peer's are all its calls, some of them parallel", waits, peer=theirs[name])
 
