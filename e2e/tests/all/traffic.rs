@@ -121,6 +121,25 @@ fn a_checkpoint_stays_cached_whenever_and_wherever_it_is_renamed() {
 }
 
 #[test]
+fn a_checkpoint_that_nobody_has_read_stays_cached_when_it_is_renamed_later() {
+    const BYTES: usize = 17 * MIB;
+    for (from, to, renamed) in [("1.tmp", "1", "1/weights"), ("1.tmp/weights", "best", "best")] {
+        let source = Source::new("s3");
+        let saver = source.mount(&["rw"]);
+        on(&saver, |top| fs::create_dir(top.join("1.tmp")));
+        on(&saver, |top| fs::write(top.join("1.tmp/weights"), content(BYTES)));
+        saver.unmount().expect("unmount");
+        await_offers(&source, BYTES);
+        let mount = source.mount(&["rw"]);
+        on(&mount, move |top| fs::rename(top.join(from), top.join(to)));
+        await_offers(&source, 2 * BYTES);
+        assert!(on(&mount, move |top| fs::read(top.join(renamed))) == content(BYTES));
+        assert_eq!(store(&source).stats().range_gets, 0, "{from}");
+        mount.unmount().expect("unmount");
+    }
+}
+
+#[test]
 fn an_unmount_right_after_a_save_still_fills_the_cache() {
     let source = Source::new("s3");
     let mount = source.mount(&["rw"]);

@@ -1,7 +1,7 @@
 //! Gives the workers what this mount has stored, so that its readers cause no request to the store
 //! (decision 0041).
 //!
-//! No program waits for this. The offer of a large file begins only after the save has ended, and
+//! No save waits for this. The offer of a large file begins only after the save has ended, and
 //! under the name that the file has by then. The data comes from `written`. After a later rename,
 //! it comes from what the workers have cached under the former name.
 //!
@@ -36,6 +36,8 @@ const SAVE_GAP: Duration = Duration::from_secs(1);
 /// How long an offer waits for the end of a save at most.
 const PATIENCE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(100);
+/// How long a rename waits for the workers.
+const CONSENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the mount offers nothing after a worker has timed out, or could not verify the data
 /// against the object's ETag.
 const PAUSE: Duration = Duration::from_secs(30);
@@ -166,6 +168,21 @@ impl Offers {
         let offer =
             Offer { node: node.clone(), proof, held: held.map(Arc::new), original: None, cancelled: Notify::new() };
         self.begin(offer, is_log);
+    }
+
+    /// Makes sure that the workers will still give out what they have of `original` once a rename
+    /// has deleted it. They need the store's consent, which they can get only while it exists.
+    pub(super) async fn prepare_rename(&self, original: &Node) {
+        let Some(peers) = self.peers.get() else { return };
+        let written = self.written.get(&original.locator, &original.version);
+        let is_staged = written.is_some_and(|written| !written.staged().is_empty());
+        if is_staged || Class::of_file(original.attr.size) != Class::Large {
+            return;
+        }
+        let file = FileRef::new(peers.source(), original.clone());
+        if let Ok(read) = peers.read(&file, 0..1, ReadFlags { cached_only: true }) {
+            _ = timeout(CONSENT_TIMEOUT, Box::pin(read.collect())).await;
+        }
     }
 
     /// Lets the data of `original` follow to `copy`, which the store has made from it.

@@ -323,6 +323,7 @@ impl Core {
         };
         let from = (&base.locator, &base.version);
         let original = Node { locator: base.locator.clone(), version: base.version.clone(), ..inner.node(self) };
+        self.offers.prepare_rename(&original).await;
         if self.store.limits().await?.rename != NativeRename::Nothing
             && !is_locked(locks, &original, &inner.metadata).await?
             && self.entries.rename_natively(&inner.dir, from, target, &condition).await?

@@ -367,6 +367,7 @@ impl RenameJournal<'_> {
             copied => copied,
         };
         let (copy, proof) = copied.map_err(|e| if e.is(Kind::Conflict) { not_empty().caused_by(e) } else { e })?;
+        self.renames.offers.prepare_rename(node).await;
         self.renames.offers.copied(&Base::of(node), &copy, proof);
         Ok(())
     }
