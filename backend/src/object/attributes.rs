@@ -65,7 +65,8 @@ impl MarkerFacts {
         MarkerFacts { has_attributes: marker.signals_attributes(), is_private: !is_open }
     }
 
-    fn unread(has_attributes: bool) -> MarkerFacts {
+    /// For a marker whose metadata is not at hand.
+    pub(super) fn unread(has_attributes: bool) -> MarkerFacts {
         MarkerFacts { has_attributes, is_private: false }
     }
 }
@@ -166,7 +167,7 @@ impl ObjectBackend {
     }
 
     async fn read_marker(&self, marker: &Bytes) -> Result<MarkerFacts> {
-        Ok(MarkerFacts::unread(match self.fetch_attributes(marker).await {
+        let has_attributes = match self.fetch_attributes(marker).await {
             Ok((_, metadata)) => return Ok(MarkerFacts::of(&metadata)),
             Err(e) if e.is(Kind::NotFound) => false,
             Err(e) if e.reason() == Some(Reason::CustomerKey) => true,
@@ -176,7 +177,8 @@ impl ObjectBackend {
                 listing => has_marker(marker, &listing?),
             },
             Err(e) => return Err(e),
-        }))
+        };
+        Ok(MarkerFacts::unread(has_attributes))
     }
 
     /// Like [`Self::complete`], but for one node found by a lookup in `dir`. Leaves the node

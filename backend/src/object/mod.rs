@@ -271,7 +271,7 @@ impl Backend for ObjectBackend {
         }
         let marker = match from {
             None => self.first_page_marker(prefix, &listing).await?,
-            Some(_) => attributes::MarkerFacts { has_attributes: cursor.has_attributes, is_private: false },
+            Some(_) => attributes::MarkerFacts::unread(cursor.has_attributes),
         };
         let has_attributes = marker.has_attributes;
         let mut page = directory::page(prefix, listing, Cursor { has_attributes, ..cursor });

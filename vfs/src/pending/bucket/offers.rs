@@ -174,9 +174,7 @@ impl Offers {
     /// has deleted it. They need the store's consent, which they can get only while it exists.
     pub(super) async fn prepare_rename(&self, original: &Node) {
         let Some(peers) = self.peers.get() else { return };
-        let written = self.written.get(&original.locator, &original.version);
-        let is_staged = written.is_some_and(|written| !written.staged().is_empty());
-        if is_staged || Class::of_file(original.attr.size) != Class::Large {
+        if Class::of_file(original.attr.size) != Class::Large || self.staged(original).is_some() {
             return;
         }
         let file = FileRef::new(peers.source(), original.clone());
@@ -312,13 +310,17 @@ impl Offers {
         }
     }
 
+    /// Returns what `written` knows of `node`, if that includes some of its bytes.
+    fn staged(&self, node: &Node) -> Option<Arc<Written>> {
+        self.written.get(&node.locator, &node.version).filter(|written| !written.staged().is_empty())
+    }
+
     async fn send(&self, peers: &Peers, offer: &Offer) -> Result<()> {
         let file = FileRef::new(peers.source(), offer.node.clone());
         if offer.node.attr.is_public() {
             peers.set_public(file.content);
         }
-        let written = self.written.get(&file.locator, &file.version).filter(|written| !written.staged().is_empty());
-        match (written, &offer.original) {
+        match (self.staged(&offer.node), &offer.original) {
             (Some(written), _) => send_written(peers, &file, &offer.proof, &written).await,
             (None, Some(original)) => {
                 let original = FileRef::new(peers.source(), original.clone());
