@@ -112,7 +112,8 @@ def rows():
         with mounted("ro", "--unix /run/worker.sock --cache-memory 0 --cache-dir {disk}:10GiB"):
             yield beside("floor", "The disk tier: a stream, in s/GiB", "stream", 1.4)
         with mounted("rw"):
-            yield beside("floor", "A strict mount: a small file in the page cache, in us", "again", 1.6)
+            yield beside("floor", "A strict mount: a small file in the page cache, in us", "again", 1.5)
+            yield beside("floor", "The same, beside a server whose names are all cached", "named", 1.5)
         with mounted(MODEL, points=("m", "m2", "m3")):
             shell("cat m/large >/dev/null")
             await_passthrough("m/large")

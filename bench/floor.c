@@ -5,6 +5,7 @@
 // It prints the median of five rounds, for the reader and the servers together. Every page is checked.
 //   stream, map (s/GiB)   reads of 1 MiB, or a touch of each mapped page
 //   small, again (us)     open, fstat, read and close; `again` keeps the pages, and the server caches no names
+//   named (us)            like `again`, but the kernel keeps all names
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -30,6 +31,7 @@ enum { ROOT = 1, A, B, LARGE, SMALL, NODES = SMALL + FILES };
 
 static _Alignas(PAGE) uint64_t buffer[MIB / 8];
 static pid_t servers[64];
+static int keeps_names;
 
 static char *path(const char *dir, int node) {
     static char text[4096];
@@ -57,7 +59,7 @@ static struct fuse_attr attr(int node) {
     return (struct fuse_attr){.ino = node, .size = size_of(node), .nlink = 1, .mode = mode};
 }
 
-// A strict server answers OPEN and lets the kernel cache no name. Data is spliced.
+// A strict server answers OPEN. Data is spliced.
 static void serve(int fuse, const char *data, int is_strict) {
     static _Alignas(PAGE) char request[MIB + PAGE];
     static int files[NODES];
@@ -76,7 +78,7 @@ static void serve(int fuse, const char *data, int is_strict) {
             break;
         case FUSE_LOOKUP:
             node = *body <= '9' ? SMALL + atoi(body) : *body == 'l' ? LARGE : A + *body - 'a';
-            REPLY(struct fuse_entry_out, .nodeid = node, .attr = attr(node), .attr_valid = 999, .entry_valid = is_strict ? 0 : 999);
+            REPLY(struct fuse_entry_out, .nodeid = node, .attr = attr(node), .attr_valid = 999, .entry_valid = keeps_names ? 999 : 0);
             break;
         case FUSE_GETATTR: REPLY(struct fuse_attr_out, .attr = attr(node), .attr_valid = 999); break;
         case FUSE_OPEN:
@@ -146,6 +148,7 @@ static double small(const char *dir) {
 // The pages of the nodes in `drop` are dropped before each round.
 static const struct work { const char *name; double (*run)(const char *); int drop[2]; } works[] = {
     {"stream", stream, {LARGE, SMALL}}, {"map", map, {LARGE, SMALL}}, {"small", small, {SMALL, NODES}}, {"again", small, {0, 0}},
+    {"named", small, {0, 0}},
 };
 
 static double cpu(pid_t pid) {
@@ -173,7 +176,8 @@ int main(int argc, char **argv) {
     }
     const struct work *w = works;
     MUST(argc >= 4 && argc - 4 < 64);
-    while (strcmp(w->name, argv[1])) MUST(++w < works + 4);
+    while (strcmp(w->name, argv[1])) MUST(++w < works + 5);
+    keeps_names = strcmp(w->name, "again");
     const char *dir = strcmp(argv[2], "floor") ? argv[3] : mount_minimal(argv[3], !w->drop[0]);
     for (int i = 4; i < argc; i++) servers[i - 4] = atoi(argv[i]);
     double costs[ROUNDS + 1];

@@ -321,6 +321,17 @@ class StandInTest(unittest.TestCase):
         self.assertEqual(self.located, [])
         self.assert_one_warning("Pass a list")
 
+    def test_a_path_that_does_not_exist_causes_a_warning(self):
+        self.assertEqual(list(efc.announce(SHUFFLED, lambda index: f"/no/such/mount/{index}")), SHUFFLED)
+        self.assert_one_warning("does not exist")
+
+    def test_a_handle_closes_after_the_exit_has_cleared_its_module(self):
+        before = descriptors()
+        handle = efc._Handle(b"/")
+        with mock.patch("efc.os", None):
+            handle.close()
+        self.assertEqual(descriptors(), before)
+
     def test_the_search_runs_no_code_of_the_job(self):
         calls = []
 

@@ -25,7 +25,7 @@ use crate::count::Counters;
 use crate::fault::{FaultOptions, Faults};
 use crate::file::File;
 use crate::hub::Hub;
-use crate::limit::{Limits, Rates};
+use crate::limit::Limits;
 use crate::mirror::Mirror;
 use crate::nfs::Nfs;
 use crate::object;
@@ -35,6 +35,7 @@ use crate::retry::{self, Policy};
 use crate::tree::DynTree;
 use efc_common::error::Context;
 use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
+use efc_common::throttle::{Rates, Throttle};
 use efc_common::units::parse_duration;
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
@@ -52,7 +53,7 @@ pub struct Connected {
     /// The handle to an object store's signing credentials.
     pub signer: Option<object::Signer>,
     /// The rate limits for requests to the origin.
-    pub limits: Arc<Limits>,
+    pub throttle: Arc<Throttle>,
     /// The counters for requests to the origin.
     pub counters: Arc<Counters>,
 }
@@ -140,14 +141,15 @@ impl RawOrigin {
 /// Adds counters, limits and retries in the order that the module documentation describes.
 pub(crate) fn stack(raw: RawOrigin, source: String, s: &DecoratorSettings) -> Connected {
     let counters = Arc::new(Counters::new(raw.backend.capabilities()));
-    let limits = Arc::new(Limits::new(s.rates, s.timeout));
+    let throttle = Arc::new(Throttle::new(s.rates));
+    let limits = Arc::new(Limits::new(throttle.clone(), s.timeout));
     let policy = Arc::new(Policy::new(source, s.deadline, s.timeout, counters.clone()));
-    let raw = raw.wrap(counters.clone()).wrap(limits.clone());
+    let raw = raw.wrap(counters.clone()).wrap(limits);
     let backend: DynBackend = Arc::new(Decorated::new(raw.backend, policy.clone()));
     let tree = raw.tree.map(|tree| Arc::new(RetryTree::new(tree, backend.clone(), policy.clone())) as DynTree);
     let objects =
         raw.objects.map(|objects| Arc::new(retry::objects::Retry::new(objects, backend.clone(), policy)) as DynObjects);
-    Connected { backend, tree, objects, signer: raw.signer, limits, counters }
+    Connected { backend, tree, objects, signer: raw.signer, throttle, counters }
 }
 
 /// Creates the protocol client for `spec`, without decorators.
@@ -334,15 +336,15 @@ mod tests {
         let node = rig.file().await;
         let began = Instant::now();
         assert!(rig.read(&node).await.expect("read") == rig.data);
-        // This reads 5 MiB at 1 MiB/s, and the initial burst covers one second of it.
-        assert!((3.9..4.5).contains(&began.elapsed().as_secs_f64()), "{:?}", began.elapsed());
+        // This reads 5 MiB at 1 MiB/s, and the initial burst covers a quarter of a second.
+        assert!((4.7..5.0).contains(&began.elapsed().as_secs_f64()), "{:?}", began.elapsed());
         let rig = rig_with(DecoratorSettings { rates: Rates { requests: 10, bytes: 0 }, ..seconds(15, 60) });
         let node = rig.file().await;
         let began = Instant::now();
         for _ in 0..38 {
             rig.origin.backend.getattr(&node.locator).await.expect("getattr");
         }
-        assert!((2.9..3.5).contains(&began.elapsed().as_secs_f64()), "{:?}", began.elapsed());
+        assert!((3.5..3.9).contains(&began.elapsed().as_secs_f64()), "{:?}", began.elapsed());
     }
 
     fn new(what: NewKind) -> NewNode {

@@ -16,9 +16,10 @@ use crate::{ByteStream, Capabilities};
 use efc_common::events::{self, EventKind};
 use efc_common::metrics::{Total, counter, histogram};
 use efc_common::usage::{DOWNLOADED_BYTES, DOWNLOADS};
-use efc_common::{Error, Result};
+use efc_common::{Error, Kind, Result, Retry};
 use futures::StreamExt;
 use metrics::{Counter, Histogram};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -79,6 +80,8 @@ pub struct Counters {
     retries: AtomicU64,
     received_bytes: Total,
     sent_bytes: Total,
+    /// The latest request that the origin has refused or could not answer, and when that was.
+    failure: Mutex<Option<(Instant, Kind, String)>>,
 }
 
 impl Counters {
@@ -100,6 +103,7 @@ impl Counters {
             retries: zero(),
             received_bytes: Total::new(counter!("efc_origin_bytes_total")),
             sent_bytes: Total::new(counter!("efc_origin_sent_bytes_total")),
+            failure: Mutex::default(),
         }
     }
 
@@ -119,6 +123,13 @@ impl Counters {
             bytes: self.received_bytes.get(),
             bytes_sent: self.sent_bytes.get(),
         }
+    }
+
+    /// Returns why the origin has refused or could not answer an attempt `since` then. A call that
+    /// is still being retried shows its reason only here.
+    pub fn failure_since(&self, since: Instant) -> Option<Error> {
+        let failure = self.failure.lock();
+        failure.as_ref().filter(|(at, ..)| *at >= since).map(|(_, kind, text)| Error::new(*kind, text.clone()))
     }
 
     /// Records a retry.
@@ -147,7 +158,10 @@ impl Counters {
         self.errors.fetch_add(1, Relaxed);
         let label = self.series[request as usize].label;
         counter!("efc_origin_errors_total", "kind" => label, "error" => e.kind().name()).increment(1);
-        if e.is(efc_common::Kind::PermissionDenied) {
+        if e.is(Kind::PermissionDenied) || e.retry() == Retry::Later {
+            *self.failure.lock() = Some((Instant::now(), e.kind(), e.message().into()));
+        }
+        if e.is(Kind::PermissionDenied) {
             events::record(
                 EventKind::Refusal,
                 "The origin refused access. Check the credentials and their permissions.",

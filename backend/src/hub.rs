@@ -35,6 +35,7 @@ use serde::de::DeserializeOwned;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Mutex;
 use whole::{PausedDownloads, WholeFile};
 
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
@@ -80,6 +81,30 @@ struct LargeFile {
     oid: String,
 }
 
+/// How the ranges of a file are requested.
+///
+/// If the Hub is asked with a range, it may sign an address for only that range. But a question
+/// without one gets the whole file, unless it is redirected. The first question therefore has its
+/// range, and shows whether a second one can get an address for all the others.
+#[derive(Clone, Default, PartialEq)]
+enum Route {
+    #[default]
+    Unknown,
+    /// Each range needs a question to the Hub.
+    Direct,
+    /// The file is this many redirects away.
+    Redirected(usize),
+    /// Those redirects have led to this address, which serves any range.
+    Located(usize, Url),
+}
+
+/// A successful response, and the way to it.
+struct Reached {
+    response: Response<Incoming>,
+    url: Url,
+    redirects: usize,
+}
+
 /// The backend for one repository.
 pub(crate) struct Hub {
     spec: SourceSpec,
@@ -91,8 +116,8 @@ pub(crate) struct Hub {
     /// By commit.
     times: Cache<String, Time>,
     listings: Cache<Bytes, Arc<Vec<Entry>>>,
-    /// Where the Hub has redirected reads of a file.
-    locations: Cache<Bytes, Url>,
+    /// By file. Reads wait for the lock while one of them finds the route.
+    routes: Cache<Bytes, Arc<Mutex<Route>>>,
     paused: Arc<PausedDownloads>,
 }
 
@@ -163,7 +188,7 @@ impl Hub {
             signer: Signer::new(Credentials::new(spec, keys)?),
             times: Cache::new(CACHED_MAX),
             listings: Cache::builder().max_capacity(ENTRIES_MAX as u64).weigher(weight).build(),
-            locations: Cache::builder().max_capacity(CACHED_MAX).time_to_live(LOCATION_TTL).build(),
+            routes: Cache::builder().max_capacity(CACHED_MAX).time_to_live(LOCATION_TTL).build(),
             paused: Arc::default(),
         })
     }
@@ -210,19 +235,19 @@ impl Hub {
         response.map_err(|e| self.broken(e))?.map_err(|e| self.broken(e))
     }
 
-    /// Follows redirects from `url`. Returns a successful response, and the URL that gave it. The
+    /// Follows redirects from `url`. The first `unranged` requests go without the `range`. The
     /// response inherits the first [`LINKED_ETAG`] on the way.
-    async fn get(&self, mut url: Url, range: Option<&Range<u64>>) -> Result<(Response<Incoming>, Url)> {
+    async fn get(&self, mut url: Url, range: Option<&Range<u64>>, unranged: usize) -> Result<Reached> {
         let mut host = self.home.clone();
         let mut hash = None;
-        for _ in 0..=REDIRECTS_MAX {
+        for redirects in 0..=REDIRECTS_MAX {
             host = self.pools.redirected(&host, url.scheme(), authority(&url))?;
-            let mut response = self.send(&host, &url, range).await?;
+            let mut response = self.send(&host, &url, range.filter(|_| redirects >= unranged)).await?;
             hash = hash.or(response.headers_mut().remove(LINKED_ETAG));
             let location = if response.status().is_redirection() { response.headers().get(LOCATION) } else { None };
             let Some(location) = location else {
                 response.headers_mut().extend(hash.map(|hash| (LINKED_ETAG, hash)));
-                return Ok((self.successful(response)?, url));
+                return Ok(Reached { response: self.successful(response)?, url, redirects });
             };
             let next = str::from_utf8(location.as_bytes()).ok().and_then(|location| url.join(location).ok());
             let next = next.filter(|next| matches!(next.scheme(), "http" | "https"));
@@ -257,7 +282,7 @@ impl Hub {
         url: &str,
         memory: &mut DocumentMemory,
     ) -> Result<(T, Option<String>)> {
-        let response = self.get(parse(url)?, None).await?.0;
+        let response = self.get(parse(url)?, None, 0).await?.response;
         let mut body = Vec::new();
         let next = response.headers().get(LINK).and_then(|links| next_page(url, links.to_str().ok()?));
         let mut pieces = response.into_body().into_data_stream();
@@ -329,28 +354,56 @@ impl Hub {
         key: &Bytes,
         range: &Range<u64>,
     ) -> Result<Response<Incoming>> {
-        if let Some(known) = self.locations.get(key).await {
-            match self.get(known, Some(range)).await {
-                Ok((response, _)) => return Ok(response),
-                Err(e) if e.retry_after().is_some() => return Err(e),
-                Err(_) => self.locations.invalidate(key).await,
+        let shared = self.routes.get_with_by_ref(key, async { Arc::default() }).await;
+        let mut route = shared.lock().await;
+        let mut may_try_address = true;
+        while let Route::Located(redirects, url) = route.clone() {
+            drop(route);
+            match self.get(url.clone(), Some(range), 0).await {
+                Ok(reached) => return Ok(reached.response),
+                Err(e) if e.retry_after().is_some() || !may_try_address => return Err(e),
+                Err(_) => may_try_address = false,
+            }
+            route = shared.lock().await;
+            // The address may have expired, and another read may have a new one already.
+            if *route == Route::Located(redirects, url) {
+                *route = Route::Redirected(redirects);
             }
         }
+        if let Route::Redirected(redirects) = *route {
+            match self.ask(locator, version, range, redirects).await {
+                Ok(Reached { response, url, redirects }) => {
+                    *route = if redirects == 0 { Route::Direct } else { Route::Located(redirects, url) };
+                    return Ok(response);
+                }
+                // This server wants to see the range in the question.
+                Err(e) if e.is(Kind::PermissionDenied) || e.is(Kind::Io) => *route = Route::Direct,
+                Err(e) => return Err(e),
+            }
+        }
+        let unknown = (*route == Route::Unknown).then_some(route);
+        let Reached { response, redirects, .. } = self.ask(locator, version, range, 0).await?;
+        if let Some(mut route) = unknown {
+            *route = if redirects == 0 { Route::Direct } else { Route::Redirected(redirects) };
+        }
+        Ok(response)
+    }
+
+    /// Asks the Hub for a range of a file, as [`Hub::get`] does, and checks the file's version.
+    async fn ask(&self, locator: &Bytes, version: &Bytes, range: &Range<u64>, unranged: usize) -> Result<Reached> {
         let (commit, path) = split(locator)?;
         let spec = &self.spec;
         let url = parse(&format!("{}/{}/resolve/{commit}{}", spec.endpoint, spec.bucket, encoded(path)))?;
-        let (response, location) = self.get(url.clone(), Some(range)).await?;
+        let reached = self.get(url, Some(range), unranged).await?;
         // Other commits share what is cached under this version, so a peer's word is not enough.
         // The Hub names the file's hash, which saves each worker a listing.
-        let hash = response.headers().get(LINKED_ETAG).or(response.headers().get(ETAG));
+        let headers = reached.response.headers();
+        let hash = headers.get(LINKED_ETAG).or(headers.get(ETAG));
         let is_named = hash.is_some_and(|hash| version.ends_with(&[b":", bare_etag(hash.as_bytes())].concat()));
         if version.starts_with(GIT_BLOB.as_bytes()) && !is_named && self.getattr(locator).await?.version != *version {
             return Err(Error::new(Kind::Stale, "the commit has another version of this file"));
         }
-        if location != url {
-            self.locations.insert(key.clone(), location).await;
-        }
-        Ok(response)
+        Ok(reached)
     }
 }
 

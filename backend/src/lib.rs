@@ -22,7 +22,7 @@ mod documents;
 mod fault;
 mod file;
 mod hub;
-pub mod limit;
+mod limit;
 pub mod locks;
 pub mod mirror;
 pub mod names;
@@ -35,6 +35,7 @@ pub mod payload;
 pub mod progress;
 pub mod publicity;
 mod retry;
+pub mod revisions;
 pub mod tree;
 pub mod upload;
 

@@ -9,10 +9,7 @@
 
 use crate::around::{Around, Call, Effort, Request};
 use crate::{ByteStream, progress};
-use efc_common::error::Context;
-use efc_common::limit::RateLimit;
-use efc_common::source::SourceSpec;
-use efc_common::units::parse_bytes;
+use efc_common::throttle::Throttle;
 use efc_common::{Error, Kind, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
@@ -20,59 +17,29 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The maximum rates for an origin. Zero means unlimited.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Rates {
-    /// Requests per second.
-    pub requests: u64,
-    /// Bytes per second, sent and received combined.
-    pub bytes: u64,
-}
-
-impl Rates {
-    /// Reads the rates from the options of `spec`.
-    ///
-    /// # Errors
-    /// Returns [`Kind::Invalid`] if an option is not a number. The message names the option.
-    pub fn of(spec: &SourceSpec) -> Result<Rates> {
-        let number = |name| spec.option(name).map_or(Ok(0), |text| parse_bytes(text).context(format!("option {name}")));
-        Ok(Rates { requests: number("request_rate")?, bytes: number("bandwidth")? })
-    }
-}
-
 /// The limits that all interfaces of one origin share.
-pub struct Limits {
-    requests: RateLimit,
-    bytes: RateLimit,
+pub(crate) struct Limits {
+    throttle: Arc<Throttle>,
     timeout: Duration,
 }
 
 impl Limits {
-    /// Creates limits from `rates` and the source's `timeout` option.
-    pub(crate) fn new(rates: Rates, timeout: Duration) -> Limits {
-        let requests = RateLimit::new(rates.requests);
-        let bytes = RateLimit::new(rates.bytes);
-        Limits { requests, bytes, timeout: timeout + timeout / 4 }
-    }
-
-    /// Changes the rates. This also affects callers that are already waiting.
-    pub fn set(&self, rates: Rates) {
-        self.requests.set(rates.requests);
-        self.bytes.set(rates.bytes);
+    /// Creates limits from a `throttle` and the source's `timeout` option.
+    pub(crate) fn new(throttle: Arc<Throttle>, timeout: Duration) -> Limits {
+        Limits { throttle, timeout: timeout + timeout / 4 }
     }
 }
 
 impl Around for Limits {
     async fn around<T: Send>(&self, request: Request, mut call: impl Call<T>) -> Result<T> {
-        self.requests.take(1).await;
+        self.throttle.take_requests(1).await;
         // A sync waits for the origin's disks and can be slow, so only the caller's deadline bounds
         // it.
         if request == Request::Sync { call().await } else { within(self.timeout, call()).await }
     }
 
     async fn around_objects<T: Send>(&self, _request: Request, effort: Effort, mut call: impl Call<T>) -> Result<T> {
-        progress::throttled(self.requests.take(1)).await;
-        progress::throttled(self.bytes.take(effort.bytes)).await;
+        progress::throttled(self.throttle.take(1, effort.bytes)).await;
         within(self.timeout * effort.requests + effort.extra, call()).await
     }
 
@@ -80,14 +47,14 @@ impl Around for Limits {
         let pieces = self.around(Request::Read, open).await?;
         let limited = stream::try_unfold((pieces, self), |(mut pieces, limits)| async move {
             let Some(piece) = within(limits.timeout, pieces.try_next()).await? else { return Ok(None) };
-            limits.bytes.take(piece.len() as u64).await;
+            limits.throttle.take_bytes(piece.len() as u64).await;
             Ok(Some((piece, (pieces, limits))))
         });
         Ok(limited.boxed())
     }
 
     async fn transferred(&self, _request: Request, bytes: u64) {
-        progress::throttled(self.bytes.take(bytes)).await;
+        progress::throttled(self.throttle.take_bytes(bytes)).await;
     }
 }
 

@@ -12,6 +12,7 @@
 //! [`efc_common::Kind::Conflict`] means that a condition failed and nothing was changed.
 
 use crate::payload::Payload;
+use crate::revisions::{HistoryCursor, HistoryPage, Revision};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::error::Reason;
@@ -406,6 +407,29 @@ pub trait Objects: Send + Sync + 'static {
     async fn keeps_versions(&self) -> Result<bool> {
         Ok(false)
     }
+
+    /// Returns one page of the revisions of all keys that start with `prefix`.
+    async fn revisions(&self, prefix: &[u8], from: Option<&HistoryCursor>) -> Result<HistoryPage> {
+        let _ = (prefix, from);
+        Err(no_history())
+    }
+
+    /// Returns whether the versions of the object `key` keep a directory of the same name out of
+    /// all listings.
+    async fn hides_directory(&self, key: &[u8]) -> Result<bool> {
+        let _ = key;
+        Ok(false)
+    }
+
+    /// Fetches the metadata that a revision was written with, including its write mark.
+    async fn metadata_of(&self, revision: &Revision) -> Result<Metadata> {
+        let _ = revision;
+        Err(no_history())
+    }
+}
+
+fn no_history() -> Error {
+    Error::new(Kind::Unsupported, "EFC cannot read earlier versions from this kind of store")
 }
 
 impl dyn Objects {

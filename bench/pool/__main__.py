@@ -9,7 +9,7 @@ The exit status is 1 if a value is outside its limit, which the row marks as a G
 
 import os, subprocess, sys, tempfile, time
 
-import scenarios, security, seeds, teams
+import scenarios, security, seeds, small_files, teams
 from hosts import EFC, ISOLATE, SCENARIOS, gaps, row, sh, start_hub, thread
 
 

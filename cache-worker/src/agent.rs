@@ -1,21 +1,22 @@
-//! Connects a worker to the dashboard. The worker reports its tier statistics, and runs warm-up
-//! jobs for datasets that are not mounted anywhere.
+//! Connects a worker to the dashboard. The worker reports its tier statistics, and runs the jobs
+//! for which no mount is at hand.
 
 use crate::server::Server;
 use async_trait::async_trait;
 use efc_catalog::Catalog;
-use efc_catalog::warm::{WarmTarget, part_of, run_job};
+use efc_catalog::job::{JobPart, parts_of, run_job};
+use efc_catalog::snapshot::open_tree;
+use efc_catalog::warm::WarmTarget;
 use efc_client::agent::Subject;
 use efc_client::master::MasterClient;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_client::ring::{RingWatch, ring_of};
 use efc_client::wire::Identity;
 use efc_common::id::RingEpoch;
-use efc_common::source::SourceSpec;
 use efc_common::task::TaskGroup;
+use efc_common::throttle::{Rates, Throttle};
 use efc_common::usage::Workload;
 use efc_common::{Error, Kind, Result};
-use efc_proto::convert::cache_policy;
 use efc_proto::telemetry::order::Action;
 use efc_proto::telemetry::{Job, ReportRequest};
 use efc_proto::usage::UsageSums;
@@ -57,24 +58,30 @@ impl Subject for WorkerSubject {
 impl WorkerSubject {
     /// Returns the trees that `job` must walk.
     async fn trees(&self, job: &Job, tasks: &TaskGroup) -> Result<Vec<WarmTarget>> {
-        let dataset = self.master.get_dataset(&job.dataset).await?;
         let first = self.master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
         let ring = RingWatch::start(self.master.clone(), tasks, Some((ring_of(&first), first.cluster)));
         let hello = self.server.hello();
         let me =
             Identity { cluster: hello.cluster, peer: hello.peer, epoch: hello.epoch, trust: self.server.trust.clone() };
         let mut trees = Vec::new();
-        for mount in &dataset.mounts {
-            let at = mount.path.trim_end_matches('/');
-            let Some(path) = part_of(at, &job.path) else { continue };
-            let spec = SourceSpec::from_record(&mount.source_json)?;
-            spec.check_canonical()?;
+        for JobPart { mut spec, cache, at, path } in parts_of(&self.master, job).await? {
+            let throttle = Some(Arc::new(Throttle::new(Rates::of(&spec)?)));
+            if !job.snapshot.is_empty() {
+                spec.allow_old_versions();
+            }
             // The job came over the network, so restrict `file://` as for a TCP client.
             let source = self.server.service.sources.attach(spec, "", None).await?;
-            let options = PeersOptions { cache: cache_policy(&dataset), ..PeersOptions::default() };
-            let peers = Peers::new(ring.clone(), source.spec.clone(), None, me.clone(), options);
-            let names = Catalog::at_origin(source.backend.clone());
-            trees.push(WarmTarget { root: source.backend.root().await?, names, peers, at: at.into(), path });
+            let origin = source.origin().await?;
+            // The other workers lend their own keys only for a dataset.
+            let keys = if cache.dataset == 0 { origin.keys_to_send().await? } else { None };
+            let options = PeersOptions { cache, throttle, ..PeersOptions::default() };
+            let peers = Peers::new(ring.clone(), source.spec.clone(), keys, me.clone(), options);
+            let mut backend = source.backend.clone();
+            if !job.snapshot.is_empty() {
+                let snapshot = self.master.get_snapshot(&job.dataset, &job.snapshot).await?;
+                backend = open_tree(&snapshot, &source.spec, origin, Some(&peers)).await?;
+            }
+            trees.push(WarmTarget { root: backend.root().await?, names: Catalog::at_origin(backend), peers, at, path });
         }
         Ok(trees)
     }

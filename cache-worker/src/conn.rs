@@ -18,7 +18,7 @@ use crate::flight::FileVersion;
 use crate::grant::{SourceGrant, is_own_user};
 use crate::reply::Replier;
 use crate::server::{REQUESTS_MAX, Server};
-use crate::service::{ReadPlan, file_version};
+use crate::service::{BatchItem, ReadPlan, file_version};
 use crate::socket::{Outgoing, WriteHalf};
 use crate::source::AttachedSource;
 use crate::store::{InsertOptions, blocking};
@@ -35,7 +35,6 @@ use efc_proto::status::to_fail;
 use efc_sync::Transfer;
 use efc_trust::Peer;
 use futures::StreamExt;
-use futures::future::join_all;
 use parking_lot::Mutex;
 use rules::{WRITERS, rule};
 use std::collections::HashMap;
@@ -197,7 +196,7 @@ async fn handshake<R: AsyncRead + Unpin>(
     };
     // Sharing the tiers exposes nothing new, because the worker's own user could request the same
     // data.
-    let may_share = theirs.share && theirs.knows_directories && is_own_user(peer) && error.is_none();
+    let may_share = theirs.share && is_own_user(peer) && error.is_none();
     let (files, directories) = if may_share { server.service.store.shared_files() } else { Default::default() };
     let files = Some(files).filter(|files| !files.is_empty());
     let share = files.is_some();
@@ -266,6 +265,7 @@ impl Conn {
             request = %format_args!("{}/{}", self.client, head.request),
             op = %head.message.name(),
         ));
+        counter!("efc_data_requests_total", "op" => head.message.name()).increment(1);
         let link = self.peer.ip.map(|_| (self.server.service.shares.clone(), self.dataset.load(Relaxed)));
         let to = Replier::new(self.out.clone(), head.request, self.window.clone(), link);
         let requested = Duration::from_millis(head.deadline_ms as u64);
@@ -350,9 +350,13 @@ impl Conn {
                 service.fill(to, source, keep, &read).await
             }
             Message::Read(read) => service.serve_read(to, self.plan_read(&read, 0)?).await,
-            Message::ReadMany(m) if !m.prefetch.is_empty() => self.prefetch(to, m.prefetch).await,
-            Message::ReadMany(m) if !m.locate.is_empty() => self.locate(to, &m.locate).await,
-            Message::ReadMany(data::ReadMany { tally: Some(tally), .. }) => {
+            Message::Prefetch(batch) => {
+                let item =
+                    |read| Ok(BatchItem { file: self.file(read)?, read, may_locate: self.takes_locations(read) });
+                let items = batch.items.iter().map(item).collect::<Result<_>>()?;
+                to.message(service.prefetch_batch(items).await).await
+            }
+            Message::Tally(tally) => {
                 let total = service.prefetches.tally(&self.source(tally.slot)?.spec.url(), &tally.set, tally.amount);
                 to.message(data::Data { last: true, total, ..Default::default() }).await
             }
@@ -362,7 +366,14 @@ impl Conn {
                 let page = service.listings.scan(&self.slot(scan.slot, &scan.dir)?.0, scan).await?;
                 page.send(to, page.head()).await
             }
-            Message::Manage(m) => service.manage(to, self.slot(m.slot, &m.locator)?.0, m).await,
+            Message::Manage(m) => {
+                let (source, keep) = self.slot(m.slot, &m.locator)?;
+                service.manage(to, source, keep.mark, m).await
+            }
+            Message::Release(release) => {
+                service.release(release.pin.unwrap_or_default().into()).await?;
+                to.message(service.cache_stats().await).await
+            }
             Message::Borrow(request) => service.lend(to, request).await,
             Message::Consent(request) => service.share_consent(to, request).await,
             Message::Put(put) => service.take_over(to, put).await,
@@ -445,35 +456,6 @@ impl Conn {
         Ok(())
     }
 
-    async fn prefetch(&self, to: &Replier, files: Vec<data::Read>) -> Result<()> {
-        let fetches = files.into_iter().map(|read| async move {
-            let file = self.file(&read)?;
-            let file = Arc::new(FileVersion { keep: InsertOptions { prefetched: true, ..file.keep }, ..file });
-            let was_fetched = self.server.service.prefetch(&file, read.offset).await?;
-            Ok((self.server.service.public_id(&file), (was_fetched, self.takes_locations(&read).then_some(file))))
-        });
-        let (public, fetched): (Vec<_>, Vec<_>) = join_all(fetches).await.into_iter().collect::<Result<_>>()?;
-        let public = public.into_iter().flatten().collect();
-        let describe = |(was_fetched, file): (bool, Option<Arc<FileVersion>>)| match was_fetched {
-            true => file.and_then(|file| self.server.service.unread_location(&file)).unwrap_or_default(),
-            false => data::FileLocation { was_cached: true, ..Default::default() },
-        };
-        let files = fetched.into_iter().map(describe).collect();
-        to.message(data::Data { last: true, files, public, ..Default::default() }).await
-    }
-
-    async fn locate(&self, to: &Replier, files: &[data::Read]) -> Result<()> {
-        let mut public = Vec::new();
-        let locate = |read| {
-            let file = self.file(read)?;
-            public.extend(self.server.service.public_id(&file));
-            let location = if self.takes_locations(read) { self.server.service.read_location(&file) } else { None };
-            Ok(location.unwrap_or_default())
-        };
-        let files = files.iter().map(locate).collect::<Result<_>>()?;
-        to.message(data::Data { last: true, files, public, ..Default::default() }).await
-    }
-
     fn file(&self, read: &data::Read) -> Result<FileVersion> {
         let (source, keep) = self.slot(read.slot, &read.locator)?;
         Ok(file_version(source, &read.locator, &read.version, read.size)?.for_read(read, keep))
@@ -487,7 +469,7 @@ impl Conn {
 
     /// Returns whether the reply to `read` may contain locations in shared memory.
     fn takes_locations(&self, read: &data::Read) -> bool {
-        read.by_location && read.knows_appended && self.shares_memory
+        read.by_location && self.shares_memory
     }
 
     fn assign_slot(&self, slot: u32, attached: GrantedSource) -> Result<()> {

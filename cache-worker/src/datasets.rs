@@ -9,16 +9,19 @@ use crate::service::Service;
 use crate::store::{InsertOptions, Store};
 use efc_client::master::MasterClient;
 use efc_common::access::Access;
+use efc_common::policy::{CachePolicy, PinMark};
 use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::DatasetRef;
 use efc_proto::convert::cache_policy;
+use efc_proto::data::Attach;
 use efc_trust::Peer;
 use efc_trust::at_rest::Secret;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -48,6 +51,13 @@ impl std::fmt::Debug for ConfiguredSources {
 struct DatasetSources {
     keep: InsertOptions,
     sources: Access,
+    revision: u64,
+}
+
+/// Returns the terms on which data is stored under a dataset's policy.
+pub(crate) fn keep_of(cache: CachePolicy) -> InsertOptions {
+    let mark = if cache.pin { PinMark::of_dataset(cache.dataset) } else { PinMark::default() };
+    InsertOptions { ttl: cache.ttl, pinned: cache.pin, mark, dataset: cache.dataset, ..Default::default() }
 }
 
 /// A worker's cache of dataset information.
@@ -61,18 +71,27 @@ pub(crate) struct Datasets {
     seen: tokio::sync::Mutex<Option<u64>>,
     /// The cluster's id and the same count when the list of datasets was last fetched.
     listed: tokio::sync::Mutex<Option<(String, u64)>>,
+    /// The pins in that list.
+    pin_tags: Mutex<HashSet<u32>>,
 }
 
 impl Datasets {
     pub(crate) fn new(master: Option<MasterClient>, configured: Option<ConfiguredSources>) -> Datasets {
-        Datasets { master, configured, known: Mutex::default(), seen: Default::default(), listed: Default::default() }
+        Datasets {
+            master,
+            configured,
+            known: Mutex::default(),
+            seen: Default::default(),
+            listed: Default::default(),
+            pin_tags: Mutex::default(),
+        }
     }
 
-    /// Returns the source and caching options for a tenant that requests `source` and `dataset`.
+    /// Returns the source and caching options for a tenant whose `request` names `source`.
     ///
-    /// Both come from one of the tenant's datasets that contain the source, preferably `dataset`. A
-    /// tenant that chose for itself could pin the whole cache. It could also encrypt its data with
-    /// another dataset's secret, so that the data outlives the tenant's own dataset.
+    /// Both come from one of the tenant's datasets that contain the source, preferably the named
+    /// one. A tenant that chose for itself could pin the whole cache. It could also encrypt its
+    /// data with another dataset's secret, so that the data outlives the tenant's own dataset.
     ///
     /// # Errors
     /// Returns [`Kind::PermissionDenied`] if none of the tenant's datasets contains the source, or
@@ -81,28 +100,35 @@ impl Datasets {
         &self,
         peer: &Peer,
         source: &SourceSpec,
-        dataset: u64,
+        request: &Attach,
     ) -> Result<(SourceSpec, InsertOptions)> {
-        let owned = try_join_all(peer.datasets.iter().map(|p| self.content(&p.dataset, 0))).await?;
+        let owned = try_join_all(peer.datasets.iter().map(|p| self.content(&p.dataset, 0, request))).await?;
         let matching = owned.iter().filter_map(|d| Some((d.sources.find(source)?.clone(), d.keep)));
-        matching.max_by_key(|(_, keep)| keep.dataset == dataset).ok_or_else(|| {
+        matching.max_by_key(|(_, keep)| keep.dataset == request.dataset).ok_or_else(|| {
             let text = format!("{} is in none of the datasets that this certificate gives access to", source.url());
             Error::new(Kind::PermissionDenied, text).with("peer", peer)
         })
     }
 
-    /// Returns the definition of `source` in the dataset with the id `dataset`. Returns `None` if
+    /// Returns the definition of `source` in the dataset that `request` names. Returns `None` if
     /// there is none, or if the masters cannot tell.
-    pub(crate) async fn source_by_id(&self, dataset: u64, source: &SourceSpec) -> Option<SourceSpec> {
-        if dataset == 0 {
+    pub(crate) async fn source_by_id(&self, request: &Attach, source: &SourceSpec) -> Option<SourceSpec> {
+        if request.dataset == 0 {
             return None;
         }
-        self.content("", dataset).await.ok()?.sources.find(source).cloned()
+        self.content("", request.dataset, request).await.ok()?.sources.find(source).cloned()
     }
 
-    /// Returns whether the worker's own configuration contains exactly this source.
+    /// Returns the revision that [`Datasets::source_by_id`] has last found.
+    pub(crate) fn revision_of(&self, id: u64) -> u64 {
+        self.known.lock().get(&DatasetRef { id, ..Default::default() }).map_or(0, |(_, content)| content.revision)
+    }
+
+    /// Returns whether the worker's own configuration contains this source, at any rate limit.
     pub(crate) fn is_configured(&self, source: &SourceSpec) -> bool {
-        self.configured.as_ref().is_some_and(|configured| (configured.0)().contains(source))
+        let wanted = source.clone().without_rates();
+        let mut all = self.configured.iter().flat_map(|configured| (configured.0)());
+        all.any(|configured| configured.without_rates() == wanted)
     }
 
     /// Fetches the secrets of all datasets and passes them to the store. Cached data of deleted
@@ -140,11 +166,24 @@ impl Datasets {
 
     /// Fetches the list of datasets if the masters' count of `changes` differs from last time.
     /// Cached data that belonged only to deleted datasets is then removed in the background.
-    pub(crate) async fn follow_list(&self, service: &Service, cluster: String, changes: u64) {
+    ///
+    /// So are the pins in `held` that the masters no longer have. Those tags must have been read
+    /// before `changes`, or a pin that has just been added would look removed.
+    pub(crate) async fn follow_list(&self, service: &Service, cluster: String, changes: u64, mut held: HashSet<u16>) {
         let mut listed = self.listed.lock().await;
         let latest = Some((cluster, changes));
-        if *listed != latest && self.fetch_list(service).await {
-            *listed = latest;
+        if *listed != latest && !self.fetch_list(service).await {
+            return;
+        }
+        *listed = latest;
+        held.retain(|tag| *tag != 0 && !self.pin_tags.lock().contains(&u32::from(*tag)));
+        if !held.is_empty() {
+            let store = service.store.clone();
+            let removals = service.removals.clone();
+            tokio::task::spawn_blocking(move || {
+                store.release_pins(|mark| held.contains(&mark.tag));
+                removals.fetch_add(1, Relaxed);
+            });
         }
     }
 
@@ -165,6 +204,9 @@ impl Datasets {
             return false;
         }
         service.shares.update(&datasets);
+        let pinned = datasets.datasets.iter().map(cache_policy).filter(|cache| cache.pin);
+        let of_datasets = pinned.map(|cache| u32::from(PinMark::of_dataset(cache.dataset).tag));
+        *self.pin_tags.lock() = datasets.pin_tags.iter().copied().chain(of_datasets).collect();
         let freed = service.fetcher.catalog.lock().update(&status.cluster, &datasets.datasets);
         if !freed.is_empty() {
             let store = service.store.clone();
@@ -202,11 +244,12 @@ impl Datasets {
 
     /// Looks a dataset up by its id, or by its name if the id is 0. Falls back to the last known
     /// value while the masters are unreachable.
-    async fn content(&self, name: &str, id: u64) -> Result<Arc<DatasetSources>> {
+    async fn content(&self, name: &str, id: u64, request: &Attach) -> Result<Arc<DatasetSources>> {
         let which = DatasetRef { name: name.into(), id, ..Default::default() };
         let last = self.known.lock().get(&which).cloned();
         if let Some((at, content)) = &last
             && at.elapsed() < AGE_MAX
+            && (content.keep.dataset != request.dataset || content.revision >= request.dataset_revision)
         {
             return Ok(content.clone());
         }
@@ -222,10 +265,7 @@ impl Datasets {
                 for mount in &dataset.mounts {
                     sources.add(&mount.source_json, false)?;
                 }
-                let cache = cache_policy(&dataset);
-                let keep =
-                    InsertOptions { ttl: cache.ttl, pinned: cache.pin, dataset: dataset.id, ..Default::default() };
-                Arc::new(DatasetSources { keep, sources })
+                Arc::new(DatasetSources { keep: keep_of(cache_policy(&dataset)), sources, revision: dataset.revision })
             }
             // A dataset that does not exist gives access to nothing.
             Err(e) if e.is(Kind::NotFound) => Arc::default(),

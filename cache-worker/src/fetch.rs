@@ -15,12 +15,13 @@ use crate::flight::{FetchedSegment, FileVersion, Flight, FlightGuard, Flights, S
 use crate::neighbours::{CopyRead, Neighbours, no_copy};
 use crate::origin::{OriginRead, Origins};
 use crate::spread::LINGER_S;
-use crate::store::{CopyTerms, InsertOptions, Inserted, Store};
+use crate::store::{CopyTerms, InsertOptions, Inserted, Segment, Store};
 use bytes::Bytes;
 use efc_backend::publicity;
-use efc_common::block::segment_len;
+use efc_common::block::{BLOCK_BYTES, segment_len, segments};
 use efc_common::checksum::GranuleHasher;
 use efc_common::fair::FairShare;
+use efc_common::id::SegmentKey;
 use efc_common::limit::{ByteBudget, Reservation};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result, span};
@@ -71,8 +72,8 @@ pub(crate) struct Fetcher {
     fetch_permits: FairShare,
     /// Divides `budget` among the sources, so that a silent one cannot hold all of it.
     fetch_bytes: FairShare,
-    /// Serializes writes to the memory tier. The file system would serialize them anyway, but
-    /// waiting here does not block a thread.
+    /// Limits the writes to the memory tier. The file system would serialize those to one file
+    /// anyway, but waiting here does not block a thread.
     memory_write: Semaphore,
     disk_writes: Arc<Semaphore>,
     disks_hang: Arc<AtomicBool>,
@@ -92,12 +93,12 @@ impl Fetcher {
         Arc::new(Fetcher {
             consents: Consents::new(neighbours.clone(), tasks.clone()),
             flights: Arc::new(Flights::new(store.clone())),
+            memory_write: Semaphore::new(store.memory_writers()),
             store,
             lingering: ByteBudget::new(budget.total() / 4),
             fetch_bytes: FairShare::new(budget.total()),
             budget,
-            fetch_permits: FairShare::new(crate::FETCH_CONCURRENCY as u64),
-            memory_write: Semaphore::new(1),
+            fetch_permits: FairShare::new(config.fetches_max()),
             disk_writes: Arc::new(Semaphore::new(DISK_WRITES_MAX)),
             disks_hang: Arc::default(),
             deadline: config.fetch_timeout,
@@ -146,6 +147,50 @@ impl Fetcher {
             Some(_room) => guard.linger(Duration::from_secs(LINGER_S.into())).await,
             None => guard.end(outcome.err()),
         }
+    }
+
+    /// Copies small files that have one owner into the store, a block's worth at a time. A file
+    /// that cannot be copied stays missing.
+    pub(crate) async fn copy_files(&self, files: &[&FileVersion]) {
+        let mut rest = files;
+        while !rest.is_empty() {
+            let mut bytes = 0;
+            let fits = |file: &&&FileVersion| {
+                bytes += file.size;
+                bytes <= BLOCK_BYTES.into()
+            };
+            let (now, later) = rest.split_at(rest.iter().take_while(fits).count().max(1));
+            if let Err(e) = self.copy_block(now).await {
+                return tracing::debug!(error = %e, "cannot copy files from their owner");
+            }
+            rest = later;
+        }
+    }
+
+    async fn copy_block(&self, files: &[&FileVersion]) -> Result<()> {
+        let neighbours = self.neighbours.get().ok_or_else(no_copy)?;
+        let wanted =
+            Vec::from_iter(files.iter().flat_map(|file| segments(0..file.size).map(move |index| (file, index))));
+        let keys =
+            Vec::from_iter(wanted.iter().map(|(file, index)| (file.key(*index), segment_len(file.size, *index))));
+        let bytes = files.iter().map(|file| file.size).sum();
+        let _share = self.fetch_bytes.take(files[0].source.caller, bytes).await;
+        let _hold = self.budget.reserve(bytes).await;
+        let copies = neighbours.copy_batch(&keys).await?;
+        let mut inserts = JoinSet::new();
+        let turn = self.memory_write.acquire().await;
+        for copy in copies {
+            let (file, index) = wanted[copy.item];
+            let is_public = neighbours.has_seen_public(file.content);
+            let keep = InsertOptions { label: self.label(file), is_public, ..file.keep };
+            let pieces = [copy.bytes];
+            if self.store.insert_memory(file.key(index), &pieces, &copy.sums, keep).is_none() {
+                inserts.spawn(self.insert_disk(file.key(index), (pieces.into(), copy.sums.into()), keep, drop));
+            }
+        }
+        drop(turn);
+        while inserts.join_next().await.is_some() {}
+        Ok(())
     }
 
     /// Returns the label for the segments of `file`.
@@ -220,7 +265,9 @@ impl Fetcher {
                         if inserts.len() >= INSERTS_MAX {
                             inserts.join_next().await;
                         }
-                        inserts.spawn(self.insert_disk(flight.clone(), index, (pieces, sums), keep));
+                        let flight = flight.clone();
+                        let stored = move |segment| flight.put(index, FetchedSegment::Stored(segment));
+                        inserts.spawn(self.insert_disk(key, (pieces, sums), keep, stored));
                     }
                 }
                 index += 1;
@@ -235,14 +282,14 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Waits for a disk write permit and writes a segment to disk.
-    fn insert_disk(
+    /// Waits for a disk write permit, writes a segment to disk, and passes it to `stored`.
+    fn insert_disk<F: FnOnce(Segment) + Send + 'static>(
         &self,
-        flight: Arc<Flight>,
-        index: u32,
+        key: SegmentKey,
         (pieces, sums): SegmentBuffers,
         keep: InsertOptions,
-    ) -> impl Future<Output = ()> + Send + use<> {
+        stored: F,
+    ) -> impl Future<Output = ()> + Send + use<F> {
         let store = self.store.clone();
         let turns = self.disk_writes.clone();
         let hang = self.disks_hang.clone();
@@ -260,10 +307,8 @@ impl Fetcher {
             let hang = hang.clone();
             let write = spawn_blocking(move || {
                 let _turn = turn;
-                match store.insert_disk(flight.file.key(index), &pieces, &sums, keep) {
-                    Inserted::Stored(segment) => flight.put(index, FetchedSegment::Stored(segment)),
-                    // The segment was not cached, so the flight keeps the buffers.
-                    Inserted::Bypassed(_) => {}
+                if let Inserted::Stored(segment) = store.insert_disk(key, &pieces, &sums, keep) {
+                    stored(segment);
                 }
                 hang.store(false, Relaxed);
             });

@@ -11,7 +11,7 @@
 //! - Cancelling a reader does not cancel the flight.
 //! - A failed flight returns its error to all waiters. The next request starts a new flight.
 
-use crate::fetched::FetchHistory;
+use crate::fetched::{Absence, FetchHistory};
 use crate::source::AttachedSource;
 use crate::store::{InsertOptions, Segment, Store};
 use bytes::Bytes;
@@ -63,7 +63,7 @@ impl FileVersion {
 
     /// Returns the file as `read` asks for it.
     pub(crate) fn for_read(self, read: &data::Read, keep: InsertOptions) -> Self {
-        let is_relayed = matches!(read.via(), data::Via::Copy | data::Via::CopyIfRepeated);
+        let is_relayed = read.via().is_copy();
         FileVersion { keep, reader: convert::actor_from_wire(read.user.as_ref()), is_relayed, ..self }
     }
 
@@ -110,18 +110,19 @@ pub(crate) struct Flight {
     pub(crate) file: Arc<FileVersion>,
     /// The indexes of the segments being fetched, which are all in one 4 MiB block.
     pub(crate) segments: Range<u32>,
-    /// Whether this worker has fetched any of these segments before.
-    pub(crate) refetched: bool,
+    /// Why this worker lacks them.
+    pub(crate) absence: Absence,
     state: Mutex<FlightState>,
     progress: Notify,
 }
 
 impl Flight {
     fn new(file: Arc<FileVersion>, segments: Range<u32>, fetched: &FetchHistory) -> Arc<Self> {
-        let refetched = segments.clone().any(|index| fetched.contains(&file.key(index)));
+        let absences = segments.clone().map(|index| fetched.absence(&file.key(index)));
+        let absence = absences.max().unwrap_or(Absence::NeverFetched);
         let state = FlightState { filled: vec![None; segments.len()], ..FlightState::default() };
         let id = rand::random_range(1..=u64::MAX);
-        Arc::new(Flight { id, file, segments, refetched, state: Mutex::new(state), progress: Notify::new() })
+        Arc::new(Flight { id, file, segments, absence, state: Mutex::new(state), progress: Notify::new() })
     }
 
     /// Returns the byte range of the file that this flight fetches.
@@ -251,13 +252,14 @@ impl SegmentSource {
 pub(crate) struct Flights {
     store: Arc<Store>,
     active: Mutex<HashMap<SegmentKey, Arc<Flight>>>,
-    fetched: FetchHistory,
+    pub(crate) fetched: Arc<FetchHistory>,
     joined: Counter,
 }
 
 impl Flights {
     pub(crate) fn new(store: Arc<Store>) -> Self {
-        let fetched = FetchHistory::new(store.stats().tiers.iter().map(|tier| tier.capacity_bytes).sum());
+        let capacity = store.stats().tiers.iter().map(|tier| tier.capacity_bytes).sum();
+        let fetched = Arc::new(FetchHistory::new(capacity));
         Flights { store, fetched, active: Mutex::default(), joined: counter!("efc_flight_waiters_total") }
     }
 

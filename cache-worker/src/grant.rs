@@ -11,10 +11,11 @@
 //!
 //! Only a dataset can name a mirror, because the worker reads it with the dataset's credentials.
 
-use crate::datasets::Datasets;
+use crate::datasets::{Datasets, keep_of};
 use crate::source::{CA_FILE, checked_spec, refusal, self_contained};
 use crate::store::InsertOptions;
 use efc_common::Result;
+use efc_common::policy::CachePolicy;
 use efc_common::source::{CACHE_SCOPE, OLD_VERSIONS, SecretRef, SourceSpec};
 use efc_proto::data::Attach;
 use efc_trust::{Peer, Role};
@@ -57,10 +58,10 @@ impl SourceGrant {
             mirror = None;
         }
         if names_mirror {
-            mirror = datasets.source_by_id(request.dataset, &asked).await.and_then(|defined| defined.mirror);
+            mirror = datasets.source_by_id(request, &asked).await.and_then(|defined| defined.mirror);
         }
         let ttl = (request.ttl_ms > 0).then(|| Duration::from_millis(request.ttl_ms));
-        let keep = InsertOptions { ttl, pinned: request.pin, dataset: request.dataset, ..Default::default() };
+        let keep = keep_of(CachePolicy { ttl, pin: request.pin, dataset: request.dataset, revision: 0 });
         let has_keys = !request.keys_json.is_empty();
         // The secret `env` stands for each caller's own keys, so a dataset lends nothing with it.
         // Administrators and other workers may still use this worker's, to warm the dataset up.
@@ -84,7 +85,7 @@ impl SourceGrant {
             Ok(SourceGrant { spec, keys_json, keep, is_confined })
         };
         if peer.is_tenant() {
-            let (spec, keep) = datasets.of_tenant(peer, &asked, request.dataset).await?;
+            let (spec, keep) = datasets.of_tenant(peer, &asked, request).await?;
             return if lacks_keys(&spec) { Err(refusal("credentials", &spec)) } else { grant(spec, keep, true) };
         }
         if is_own_user(peer) {
@@ -95,8 +96,11 @@ impl SourceGrant {
             if datasets.is_configured(&asked) {
                 return grant(asked, keep, true);
             }
-            let defined = datasets.source_by_id(request.dataset, &asked).await;
-            if let Some(mut spec) = defined.filter(|spec| spec.secret == asked.secret && !lacks_keys(spec)) {
+            let defined = datasets.source_by_id(request, &asked).await;
+            // The caller may not have heard of the dataset's new keys yet.
+            let is_behind = datasets.revision_of(request.dataset) > request.dataset_revision;
+            if let Some(spec) = defined.filter(|spec| (spec.secret == asked.secret || is_behind) && !lacks_keys(spec)) {
+                let mut spec = spec.without_rates();
                 spec.take_rates(&asked.options);
                 return grant(spec, keep, true);
             }

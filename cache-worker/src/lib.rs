@@ -79,8 +79,6 @@ use store::{Store, StoreConfig};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-/// The maximum number of concurrent range requests to origins.
-const FETCH_CONCURRENCY: usize = 256;
 /// The interval at which sampled gauges are refreshed.
 const GAUGES_EVERY: Duration = Duration::from_secs(5);
 /// How long a graceful shutdown waits for tasks to stop.
@@ -148,6 +146,12 @@ impl WorkerConfig {
             limits: Limits::default(),
             trust: Trust::default(),
         }
+    }
+
+    /// Returns the most concurrent range requests to origins, which is one for each MiB that may be
+    /// in flight. Small files need that many to fill a link.
+    fn fetches_max(&self) -> u64 {
+        (self.inflight_bytes >> 20).clamp(256, 2048)
     }
 
     fn capacity(&self) -> u64 {
@@ -302,6 +306,7 @@ impl Worker {
     /// until it is idle or `drain_timeout` elapses. It then deregisters, completes its pending
     /// disk writes and unlocks its cache directories.
     pub async fn stop(self, drain_timeout: Duration) {
+        self.prepare_to_stop();
         if let Some(m) = &self.membership {
             match m.drain().await {
                 // Keep serving during the short time that clients need to see the new ring.
@@ -329,6 +334,7 @@ impl Worker {
     /// Clients use the second owners until the new process is ready. Those get the hottest segments
     /// during `drain_timeout`, which is also the time for requests in flight to finish.
     pub async fn stop_for_replacement(self, drain_timeout: Duration) {
+        self.prepare_to_stop();
         self.heartbeats.shutdown(STOP_TIMEOUT).await;
         let finish = timeout(drain_timeout, self.hand_over().then(|()| self.server.wait_until_idle()));
         let _ = join(finish, self.report_stop()).await;
@@ -339,6 +345,12 @@ impl Worker {
     async fn report_stop(&self) {
         if let Some(agent) = &self.agent {
             let _ = timeout(LAST_REPORT_TIMEOUT, agent.report(true)).await;
+        }
+    }
+
+    fn prepare_to_stop(&self) {
+        if let Some(neighbours) = self.server.service.fetcher.neighbours.get() {
+            neighbours.prepare_to_stop();
         }
     }
 

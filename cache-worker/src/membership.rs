@@ -106,6 +106,8 @@ impl Membership {
 
     async fn heartbeat(&self, incarnation: Incarnation) -> Result<()> {
         let stats = self.load().await;
+        let service = &self.server.service;
+        let pins = service.store.pin_tags();
         match self.master.heartbeat(&self.info.id, incarnation, stats).await {
             Ok(reply) => {
                 self.server.set_epoch(reply.epoch);
@@ -115,13 +117,13 @@ impl Membership {
                     return self.register_until_done().await;
                 }
                 if reply.has_orphans {
-                    self.server.service.replicas.orphaned.notify_one();
+                    service.replicas.orphaned.notify_one();
                 }
                 if reply.last_revocation_us > self.master.trust().last_revocation_us() {
                     // The revocations arrive with the ring.
                     self.master.get_ring(RingEpoch(0), "", Duration::ZERO).await?;
                 }
-                self.server.datasets.follow_list(&self.server.service, self.server.cluster(), reply.datasets).await;
+                self.server.datasets.follow_list(service, self.server.cluster(), reply.datasets, pins).await;
                 self.refresh_secrets(|seen| seen != Some(reply.datasets)).await
             }
             Err(e) if e.is(Kind::Stale) || e.is(Kind::NotFound) => {
@@ -186,6 +188,8 @@ impl Membership {
             misses: s.misses,
             origin_bytes: service.fetcher.origins.bytes.load(Relaxed),
             connections: self.server.connections() as u64,
+            handover: service.fetcher.neighbours.get().and_then(|neighbours| neighbours.handover()),
+            removals: service.removals.load(Relaxed),
         }
     }
 

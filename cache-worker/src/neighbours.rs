@@ -6,11 +6,13 @@
 //! data comes from the origin. A copy only ever comes from another worker. Each zone has
 //! its own owners, so nothing moves between zones.
 
+mod handover;
+
 use crate::WorkerConfig;
 use crate::flight::Flight;
-use crate::store::{Segment, Store, blocking};
+use crate::store::{Store, blocking};
 use bytes::Bytes;
-use efc_client::peers::{Exchange, Lent, Loan};
+use efc_client::peers::{Borrowed, Exchange, Lent, Loan};
 use efc_client::placement;
 use efc_client::ring::RingWatch;
 use efc_client::wire::Identity;
@@ -33,10 +35,10 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The keeper of a consent may wait a second for the worker that is asking the store.
 const CONSENT_TIMEOUT: Duration = Duration::from_secs(2);
 const PUT_TIMEOUT: Duration = Duration::from_secs(5);
-/// After this many misses in a row, a neighbour is asked only for one fetch in [`SAMPLE`]. Data
-/// that is new to the whole pool then costs few requests.
-const MISSES_MAX: u32 = 256;
-const SAMPLE: u32 = 16;
+/// After this many fetches in a row that no former owner could serve, only one in [`SAMPLE`] asks
+/// them. Data that is new to the whole pool then costs few requests.
+const MISSES_MAX: u32 = 32;
+const SAMPLE: u32 = 64;
 /// The number of segments that are handed over at the same time.
 const PUTS_MAX: usize = 8;
 const HITS_EVERY: Duration = Duration::from_millis(250);
@@ -51,10 +53,9 @@ pub(crate) struct Neighbours {
     /// How long a mount's request for a copy waits for a new connection.
     connect_wait: Duration,
     store: Arc<Store>,
-    /// Each former owner's misses in a row. A new ring makes all of them worth asking again.
-    misses: Mutex<(RingEpoch, HashMap<WorkerId, u32>)>,
-    /// Whether the segments have been handed over since the worker has left the ring.
-    has_handed_over: tokio::sync::Mutex<bool>,
+    /// The fetches in a row that no former owner has served. A new ring makes them worth asking.
+    misses: Mutex<(RingEpoch, u32)>,
+    departure: handover::Departure,
 }
 
 /// Whom a [`CopyRead`] asks.
@@ -101,17 +102,22 @@ impl Neighbours {
             connect_wait,
             store,
             misses: Mutex::default(),
-            has_handed_over: tokio::sync::Mutex::new(false),
+            departure: Default::default(),
         })
     }
 
-    fn with_misses<T>(&self, member: &Member, change: impl FnOnce(&mut u32) -> T) -> T {
-        let mut misses = self.misses.lock();
-        let epoch = self.ring.current().epoch();
-        if misses.0 != epoch {
-            *misses = (epoch, HashMap::new());
+    /// Returns whether a fetch should ask the former owners. If not, it counts as a miss.
+    fn is_worth_asking(&self) -> bool {
+        let (epoch, misses) = &mut *self.misses.lock();
+        let now = self.ring.current().epoch();
+        if std::mem::replace(epoch, now) != now {
+            *misses = 0;
         }
-        change(misses.1.entry(member.id.clone()).or_default())
+        if *misses < MISSES_MAX {
+            return true;
+        }
+        *misses = misses.wrapping_add(1);
+        misses.is_multiple_of(SAMPLE)
     }
 
     /// Returns the workers that may have owned `key` before this one, the likeliest first.
@@ -146,21 +152,18 @@ impl Neighbours {
     /// Returns as many of the first segments of `flight` as former owners have.
     pub(crate) async fn borrow(&self, flight: &Flight) -> Vec<Bytes> {
         let mut found = Vec::new();
+        if !self.is_worth_asking() {
+            return found;
+        }
         for member in self.former_owners(ring_key(flight.file.key(flight.segments.start))) {
-            let had = found.len();
-            if had == flight.segments.len() {
-                break;
-            }
-            let misses = self.with_misses(&member, |misses| std::mem::replace(misses, misses.wrapping_add(1)));
-            if (misses < MISSES_MAX || misses.is_multiple_of(SAMPLE))
+            if found.len() < flight.segments.len()
                 && let Err(e) = self.borrow_from(&member, flight, &mut found).await
             {
                 tracing::debug!(error = %e, "cannot borrow from a former owner");
             }
-            if found.len() > had {
-                self.with_misses(&member, |misses| *misses = 0);
-            }
         }
+        let misses = &mut self.misses.lock().1;
+        *misses = if found.is_empty() { misses.saturating_add(1) } else { 0 };
         count_moved("borrowed", found.iter().map(Bytes::len).sum());
         found
     }
@@ -181,6 +184,17 @@ impl Neighbours {
         CopyRead { neighbours: self, flight, next: flight.segments.start, target: CopyTarget::First, loan: None }
     }
 
+    /// Returns those of the `segments` that the owner of the first one has.
+    ///
+    /// # Errors
+    /// Fails if that worker does not supply them.
+    pub(crate) async fn copy_batch(&self, segments: &[(SegmentKey, u32)]) -> Result<Vec<Borrowed>> {
+        let owner = segments.first().and_then(|(key, _)| self.other_owner(*key)).ok_or_else(no_copy)?;
+        let copies = self.exchange.borrow_batch(&owner, segments, COPY_TIMEOUT).await?;
+        count_moved("copied", copies.iter().map(|copy| copy.bytes.len()).sum());
+        Ok(copies)
+    }
+
     /// Tells the owners which of their segments this host reads from copies. They would otherwise
     /// take their most popular data for unused, and evict it.
     pub(crate) async fn keep_reporting_hits(self: Arc<Self>) {
@@ -195,7 +209,7 @@ impl Neighbours {
                     let block = ring_key(key);
                     let owner = *owners.entry(block.0).or_insert_with(|| placement::first_owner(&ring, block));
                     let Some(owner) = owner else { continue };
-                    let hit = data::CopyHit { content: key.content.0.to_vec().into(), index: key.index };
+                    let hit = data::SegmentId { content: key.content.0.to_vec().into(), index: key.index };
                     all.entry(owner.id.clone()).or_insert_with(|| (owner.clone(), Vec::new())).1.push(hit);
                 }
                 all
@@ -210,50 +224,6 @@ impl Neighbours {
             };
             futures::stream::iter(all).for_each_concurrent(PUTS_MAX, tell).await;
         }
-    }
-
-    /// Hands the segments over whenever the worker is drained.
-    pub(crate) async fn watch_for_drains(self: Arc<Self>) {
-        let mut ring = self.ring.current();
-        let has_me = |ring: &Ring| ring.member(&self.id.0).is_some();
-        loop {
-            let was_member = has_me(&ring);
-            ring = self.ring.changed_since(ring.epoch()).await;
-            if has_me(&ring) {
-                *self.has_handed_over.lock().await = false;
-            } else if was_member && has_me(&self.ring.draining()) {
-                self.hand_over().await;
-            }
-        }
-    }
-
-    /// Sends each segment to its owner in the ring without this worker, the hottest first. Does
-    /// nothing if that has been done already.
-    pub(crate) async fn hand_over(&self) {
-        let mut is_done = self.has_handed_over.lock().await;
-        let zone = self.exchange.zone();
-        if *is_done || zone.ring.members().iter().all(|member| member.id == self.id || zone.excludes(member)) {
-            return;
-        }
-        let store = self.store.clone();
-        let keys = blocking(move || store.hottest_first()).await.unwrap_or_default();
-        let all = keys.len();
-        let sent = futures::stream::iter(keys).map(|key| self.put(key)).buffer_unordered(PUTS_MAX);
-        let taken = sent.filter(|is_taken| std::future::ready(is_taken.is_some())).count().await;
-        tracing::info!(segments = all, taken, "handed the cache over to the other workers");
-        *is_done = true;
-    }
-
-    /// Returns `None` unless the next owner has the segment afterwards.
-    async fn put(&self, key: SegmentKey) -> Option<()> {
-        let ring = self.zone_ring();
-        let store = self.store.clone();
-        let next = placement::owners(&ring, ring_key(key)).into_iter().find(|member| member.id != self.id);
-        let member = next.filter(|member| self.exchange.is_reachable(member))?;
-        let request =
-            blocking(move || store.peek(&key).and_then(|segment: Segment| store.export(&segment))).await.ok()??;
-        let bytes = request.data.len();
-        self.give(member, request).await.ok().map(|()| count_moved("handed_over", bytes))
     }
 
     /// Returns the first reachable owner of `key`, unless that is this worker.

@@ -7,10 +7,10 @@
 use crate::flight::FileVersion;
 use bytes::Bytes;
 use efc_backend::ByteStream;
-use efc_backend::limit::Rates;
 use efc_common::Result;
 use efc_common::hedge::HedgeBudget;
 use efc_common::metrics::counter;
+use efc_common::throttle::Rates;
 use efc_common::usage::Usage;
 use futures::future::{pending, select_all};
 use futures::{FutureExt, StreamExt};
@@ -81,7 +81,7 @@ impl Origins {
         let spec = &file.source.spec;
         let times = &file.source.answer_times;
         let is_bucket = !spec.kind.is_nas() && !spec.kind.is_local();
-        if range.is_empty() || !is_bucket || !Rates::of(spec).is_ok_and(|rates| rates == Rates::default()) {
+        if range.is_empty() || !is_bucket || !Rates::of(spec).is_ok_and(|rates| !rates.is_limited()) {
             return pending().await;
         }
         let attempt = |number: u32| async move {

@@ -12,6 +12,7 @@
 
 mod admin;
 mod backings;
+mod batch;
 mod copies;
 mod exchange;
 mod fill;
@@ -19,11 +20,13 @@ mod frame;
 mod offers;
 mod prefetch;
 
+pub(crate) use batch::BatchItem;
 pub(crate) use prefetch::Prefetches;
 
 use crate::WorkerConfig;
 use crate::consent::Right;
 use crate::fetch::Fetcher;
+use crate::fetched::Absence;
 use crate::flight::{FetchedSegment, FileVersion, Flight, SegmentSource};
 use crate::handles::Handles;
 use crate::listing::Listings;
@@ -44,6 +47,7 @@ use efc_common::{Error, Kind, Result};
 use efc_proto::data;
 use frame::{FRAME_BYTES, FrameBuilder, push_range, reserve_for_frame};
 use parking_lot::Mutex;
+use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -56,6 +60,11 @@ use tokio::time::timeout;
 const BLOCK_WAIT: Duration = Duration::from_millis(20);
 /// The maximum number of concurrent blocking reads from the tiers.
 const TIER_READS_MAX: usize = 32;
+
+/// Returns what some flights fetch from the origin.
+fn origin_bytes(flights: &[Arc<Flight>]) -> u32 {
+    flights.iter().map(|flight| flight.origin_range()).map(|range| (range.end - range.start) as u32).sum()
+}
 
 /// Counts the bytes served from each tier.
 pub(crate) struct ServedCounters {
@@ -103,6 +112,8 @@ pub(crate) struct Service {
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) arrivals: offers::Arrivals,
     pub(crate) handles: Handles,
+    /// See `WorkerLoad.removals`.
+    pub(crate) removals: Arc<AtomicU64>,
     backings: backings::Backings,
     demand: Demand,
     lenders: Mutex<Lenders>,
@@ -127,6 +138,13 @@ pub(crate) struct ReadPlan {
 }
 
 impl ReadPlan {
+    /// Returns the flights that this request has started.
+    fn own_flights(&self) -> Vec<Arc<Flight>> {
+        let mut own = Vec::from_iter(self.pieces.iter().flatten().filter_map(SegmentSource::own_flight).cloned());
+        own.dedup_by(|a, b| Arc::ptr_eq(a, b));
+        own
+    }
+
     /// Returns whether all segments can be sent immediately, without a disk read, a fetch or a
     /// buffer.
     pub(crate) fn is_sendable(&self) -> bool {
@@ -169,11 +187,12 @@ impl Service {
             listings,
             budget,
             served: ServedCounters::new(),
-            prefetches: Prefetches::new(crate::FETCH_CONCURRENCY, config.inflight_bytes),
+            prefetches: Prefetches::new(config.fetches_max() as usize, config.inflight_bytes),
             shares: Arc::new(Shares::new(config.bandwidth)),
             replicas,
             arrivals: Default::default(),
             handles: Handles::default(),
+            removals: Arc::default(),
             backings: backings::Backings::new(config.unix.is_some()),
             demand: Demand::new(config.capacity()),
             lenders: Mutex::default(),
@@ -248,12 +267,16 @@ impl Service {
         let is_whole_block = w.wide.end - w.wide.start == u64::from(BLOCK_BYTES);
         let mut at = w.first;
         let mut was_stable = false;
+        let own_flights = w.own_flights();
         while at < w.end() {
             let offset = segment_range(w.file.size, at).start + w.part_of(at).start as u64;
             let mut run = FrameBuilder::default();
             let begun = waiting_since.take().unwrap_or_else(Instant::now);
             let first = &w.pieces[(at - w.first) as usize];
-            let refetched = matches!(first, Some(SegmentSource::InFlight { flight, .. }) if flight.refetched);
+            let absence = match first {
+                Some(SegmentSource::InFlight { flight, .. }) => flight.absence,
+                _ => Absence::NeverFetched,
+            };
             let relayed = matches!(first, Some(SegmentSource::InFlight { flight, .. }) if flight.file.is_relayed);
             // The first segment goes out at once, so that its arrival shows the origin's latency.
             // Later segments wait for a whole frame.
@@ -285,7 +308,9 @@ impl Service {
                 locations: places,
                 shared_len: placed,
                 spent_us,
-                refetched,
+                refetched: absence != Absence::NeverFetched,
+                was_removed: absence == Absence::Removed,
+                filled: if last { origin_bytes(&own_flights) } else { 0 },
                 prefetched,
                 head_start,
                 stable: run.is_stable,
@@ -453,11 +478,14 @@ impl Service {
 
     /// Records the reads that a client made directly from shared memory.
     pub(crate) fn touched(&self, touches: &[data::Touch]) {
+        // Each segment of a file has a touch of its own.
+        let mut first_reads = HashSet::new();
         for t in touches {
             self.store.touch(t.at, t.seal);
             let prefetched = t.prefetched[..].try_into().ok().map(ContentId);
-            prefetched.inspect(|content| _ = self.prefetches.record_read((*content, 0), true));
-            self.served.add(prefetched.map_or(data::Tier::Memory, |_| data::Tier::Origin), t.bytes as usize);
+            first_reads.extend(prefetched.filter(|content| self.prefetches.record_read((*content, 0), true)));
+            let is_first = prefetched.is_some_and(|content| first_reads.contains(&content));
+            self.served.add(if is_first { data::Tier::Origin } else { data::Tier::Memory }, t.bytes as usize);
         }
     }
 

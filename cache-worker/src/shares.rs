@@ -140,7 +140,7 @@ mod tests {
         let sent = &readers.map(|_| AtomicU64::new(0));
         let share = Share { name: "a".into(), datasets: vec!["a".into()], weight: 3, ..Share::default() };
         let dataset = Dataset { name: "a".into(), id: 1, ..Dataset::default() };
-        shares.update(&ListDatasetsReply { datasets: vec![dataset], shares: vec![share] });
+        shares.update(&ListDatasetsReply { datasets: vec![dataset], shares: vec![share], pin_tags: Vec::new() });
         shares.link.take(RATE).await;
         let reply = async |n: usize| loop {
             shares.pace(readers[n].0, readers[n].2).await;

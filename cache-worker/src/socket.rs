@@ -28,6 +28,8 @@ type TlsHalf = tokio::io::WriteHalf<Stream>;
 
 /// The maximum number of slices per system call (`UIO_MAXIOV`).
 const SLICES_MAX: usize = 1024;
+/// Small frames share TLS records and system calls, until they add up to this much.
+const TLS_GATHER_BYTES: usize = 48 << 10;
 
 /// A contiguous part of a frame's payload.
 pub(crate) enum PayloadPart {
@@ -146,8 +148,9 @@ impl WriteHalf {
 }
 
 async fn send_tls(half: &mut TlsHalf, frames: &[Outgoing], stall: Duration) -> io::Result<()> {
+    let mut parts = Vec::new();
     for frame in frames {
-        let mut parts = vec![Cow::Borrowed(&frame.head[..])];
+        parts.push(Cow::Borrowed(&frame.head[..]));
         for part in &frame.parts {
             parts.push(match part {
                 PayloadPart::Bytes(bytes) => Cow::Borrowed(&bytes[..]),
@@ -155,16 +158,24 @@ async fn send_tls(half: &mut TlsHalf, frames: &[Outgoing], stall: Duration) -> i
                 PayloadPart::Descriptor(_) => return Err(io::ErrorKind::Unsupported.into()),
             });
         }
-        let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
-        let mut rest = &mut slices[..];
-        while !rest.is_empty() {
-            match within(stall, half.write_vectored(rest)).await? {
-                0 => return Err(io::ErrorKind::WriteZero.into()),
-                n => IoSlice::advance_slices(&mut rest, n),
-            }
+        if parts.iter().map(|part| part.len()).sum::<usize>() >= TLS_GATHER_BYTES {
+            write_tls(half, &std::mem::take(&mut parts), stall).await?;
         }
     }
+    write_tls(half, &parts, stall).await?;
     within(stall, half.flush()).await
+}
+
+async fn write_tls(half: &mut TlsHalf, parts: &[Cow<'_, [u8]>], stall: Duration) -> io::Result<()> {
+    let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        match within(stall, half.write_vectored(rest)).await? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            n => IoSlice::advance_slices(&mut rest, n),
+        }
+    }
+    Ok(())
 }
 
 async fn within<T>(stall: Duration, write: impl Future<Output = io::Result<T>>) -> io::Result<T> {

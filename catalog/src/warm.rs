@@ -2,29 +2,27 @@
 //! also just measure how much of the tree is cached. No file data passes through the walking
 //! process.
 //!
-//! Mounts, workers and Fluid `DataLoad` jobs all use this module. [`track`] reports a walk's
-//! progress to the dashboard, and [`Loaded`] checks that a warm-up's data is still cached when it
-//! ends.
+//! Mounts, workers and Fluid `DataLoad` jobs all use this module. [`Loaded`] checks that a
+//! warm-up's data is still cached when it ends.
 
 use crate::Walker;
 use crate::target::RecentDirs;
 pub use crate::target::WarmTarget;
 use crate::trace::{self, Trace, TraceName};
 use bytes::Bytes;
-use efc_client::master::MasterClient;
 use efc_client::peers::{FileRef, Peers, Replicas};
 use efc_common::node::FileKind;
+use efc_common::policy::PinMark;
 use efc_common::read_list::{WHOLE, pieces};
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
-use efc_proto::data::manage::Action;
-use efc_proto::telemetry::job::State;
 use efc_proto::telemetry::{Job, JobProgress};
 use futures::future::{BoxFuture, join};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -41,8 +39,8 @@ const ERRORS_LISTED: usize = 20;
 const CHECKED_FILES_MAX: usize = 1 << 16;
 /// The number of blocks that are checked concurrently.
 const CHECKS: usize = 64;
-/// How often a job's progress is sent to the masters.
-const UPDATE_EVERY: Duration = Duration::from_secs(1);
+/// The number of directories that are listed at a time.
+const LISTINGS: usize = 8;
 
 /// Returns `path` relative to a source that is mounted at `at`, which must have no trailing slash.
 /// Returns an empty string if `path` covers the whole source, and `None` if the two do not overlap.
@@ -136,6 +134,10 @@ pub struct Walk {
     replicas: Replicas,
     measure: bool,
     files_max: Option<u64>,
+    /// Set for the round of a pin.
+    pin: Option<PinMark>,
+    /// Whether a failure may have kept the walk from data that is cached.
+    has_gaps: AtomicBool,
     progress: Mutex<JobProgress>,
     loaded: Loaded,
 }
@@ -147,12 +149,25 @@ impl Walk {
         Walk { trace, replicas, ..Walk::default() }
     }
 
+    /// Creates the walk for a job of the masters.
+    pub(crate) fn of_job(job: &Job) -> Walk {
+        let files_max = Some(job.files_max).filter(|n| *n > 0);
+        let pin = job.pin.map(Into::into);
+        Walk { measure: job.measure, files_max, pin, ..Walk::of(None, Replicas(job.replicas)) }
+    }
+
+    /// Returns whether the walk has come to all cached data of its trees.
+    pub(crate) fn has_seen_all(&self) -> bool {
+        !self.has_gaps.load(Relaxed)
+    }
+
     /// Returns a snapshot of the progress.
     pub fn progress(&self) -> JobProgress {
         self.progress.lock().clone()
     }
 
-    fn fail(&self, path: &str, e: &Error) {
+    pub(crate) fn fail(&self, path: &str, e: &Error) {
+        self.has_gaps.fetch_or(!leaves_no_gap(e), Relaxed);
         let mut progress = self.progress.lock();
         progress.failed += 1;
         if progress.errors.len() < ERRORS_LISTED {
@@ -160,7 +175,7 @@ impl Walk {
         }
     }
 
-    fn run<'a>(&'a self, trees: &'a [WarmTarget]) -> BoxFuture<'a, ()> {
+    pub(crate) fn run<'a>(&'a self, trees: &'a [WarmTarget]) -> BoxFuture<'a, ()> {
         if let Some(name) = &self.trace {
             return self.replay(name, trees).boxed();
         }
@@ -176,7 +191,7 @@ impl Walk {
         let fill = queued.for_each_concurrent(FILLS, move |next: Queued| async move {
             match self.visit(&next).await {
                 Ok(()) => {
-                    if !self.measure {
+                    if !self.measure && self.pin.is_none() {
                         self.loaded.add(&next.path, &next.peers, &next.file, &next.ranges);
                     }
                     self.progress.lock().files += 1;
@@ -248,7 +263,11 @@ impl Walk {
         let top = tree.shown();
         let ranges = self.ranges.get(&top).cloned().unwrap_or_else(|| vec![WHOLE]);
         // The files may have just been written, so no cached listing will do.
-        let walker = Walker { catalog: &tree.names, max_age: Duration::ZERO, concurrency: 1 };
+        let walker = Walker {
+            catalog: &tree.names,
+            max_age: Duration::ZERO,
+            concurrency: if recent.is_some() { 1 } else { LISTINGS },
+        };
         let mut names = match tree.resolve_with(recent).await {
             Ok(node) => walker.walk_visible(node, |_| false),
             Err(e) => return self.fail(&top, &e),
@@ -260,7 +279,12 @@ impl Walk {
             match node {
                 Ok(node) if node.attr.kind == FileKind::File => {
                     self.found(pieces(&ranges, node.attr.size).map(|piece| piece.end - piece.start).sum());
+                    // A round leaves a file that is being written to the next one.
+                    if self.pin.is_some() && !node.is_stable(!tree.names.backend.capabilities().shared_listing) {
+                        continue;
+                    }
                     let file = tree.peers.file(node, &tree.root.locator, &[tree.path.as_bytes(), &below].concat());
+                    let file = FileRef { pin: self.pin, ..file };
                     // The receiver lives until this sender is dropped.
                     let _ = queue.send(Queued { path, peers: tree.peers.clone(), file, ranges: ranges.clone() }).await;
                 }
@@ -278,12 +302,23 @@ impl Walk {
 
     async fn visit(&self, Queued { peers, file, ranges, .. }: &Queued) -> Result<()> {
         if self.measure {
-            let cached = peers.manage(file, Action::Stat).await?.bytes;
+            let cached = peers.cached_bytes(file).await?;
             self.progress.lock().bytes += cached;
             return Ok(());
         }
-        let blocks = stream::iter(pieces(ranges, file.size).map(Ok));
-        blocks.try_for_each_concurrent(FILLS, |block| self.fill(peers, file, block)).await?;
+        // The pin must keep the blocks that it has, even if others do not fit.
+        let shortage = Mutex::new(Ok(()));
+        let fill = |block| {
+            self.fill(peers, file, block).map(|filled| match filled {
+                Err(e) if self.pin.is_some() && e.is(Kind::NoSpace) => {
+                    *shortage.lock() = Err(e);
+                    Ok(())
+                }
+                filled => filled,
+            })
+        };
+        stream::iter(pieces(ranges, file.size).map(Ok)).try_for_each_concurrent(FILLS, fill).await?;
+        shortage.into_inner()?;
         finish(peers, file, ranges, self.replicas).await
     }
 
@@ -296,6 +331,11 @@ impl Walk {
     }
 }
 
+/// Returns whether an error only says that data is gone, outdated or not cached.
+fn leaves_no_gap(e: &Error) -> bool {
+    matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NoSpace)
+}
+
 /// Prepares a file for passthrough after its `ranges` were loaded, if every worker has all of it.
 ///
 /// # Errors
@@ -303,56 +343,4 @@ impl Walk {
 pub async fn finish(peers: &Peers, file: &FileRef, ranges: &[Range<u64>], replicas: Replicas) -> Result<()> {
     let is_whole = ranges.iter().any(|range| range.start == 0 && range.end >= file.size);
     if is_whole && replicas == Replicas::EVERYWHERE { peers.assemble_everywhere(file).await } else { Ok(()) }
-}
-
-/// Runs a job from the dashboard over `trees`, and reports its progress to the masters.
-pub async fn run_job(master: &MasterClient, job: &Job, trees: impl Future<Output = Result<Vec<WarmTarget>>>) {
-    let walk = Walk { measure: job.measure, files_max: Some(job.files_max).filter(|n| *n > 0), ..Walk::default() };
-    let work = async {
-        match trees.await {
-            Ok(trees) if trees.is_empty() => {
-                walk.fail(&job.path, &Error::new(Kind::NotFound, "the dataset has no such path"))
-            }
-            Ok(trees) => walk.run(&trees).await,
-            Err(e) => walk.fail(&job.dataset, &e),
-        }
-    };
-    track(master, job.clone(), || walk.progress(), work).await;
-}
-
-/// Runs `work` while reporting its `progress` to the masters. Returns `None` if an operator cancels
-/// the job. The work continues while the masters are unreachable.
-pub async fn track<T>(
-    master: &MasterClient,
-    mut job: Job,
-    progress: impl Fn() -> JobProgress,
-    work: impl Future<Output = T>,
-) -> Option<T> {
-    if job.id == 0 {
-        match master.update_job(&job).await {
-            Ok(created) => job = created,
-            // Tenants (clients restricted to named datasets) may warm their datasets, but may not
-            // create jobs. If the job cannot be created, do the work without reporting it.
-            Err(_) => return Some(work.await),
-        }
-    }
-    let cancelled = async {
-        loop {
-            tokio::time::sleep(UPDATE_EVERY).await;
-            let update = Job { progress: Some(progress()), ..job.clone() };
-            if master.update_job(&update).await.is_ok_and(|stored| stored.state() != State::Running) {
-                return;
-            }
-        }
-    };
-    let outcome = tokio::select! {
-        outcome = work => outcome,
-        () = cancelled => return None,
-    };
-    let failed = job.progress.insert(progress()).failed > 0;
-    job.set_state(if failed { State::Failed } else { State::Done });
-    if let Err(e) = master.update_job(&job).await {
-        tracing::debug!(error = %e, "cannot report the end of a job to the masters");
-    }
-    Some(outcome)
 }

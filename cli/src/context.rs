@@ -30,6 +30,11 @@ impl Context {
         !self.addresses().is_empty()
     }
 
+    /// Returns this context for the cluster of `masters`, unless there are none.
+    pub(crate) fn in_cluster(self, masters: Vec<String>) -> Context {
+        if masters.is_empty() { self } else { Context { masters, ..self } }
+    }
+
     /// Returns the individual master addresses, by default those of this Pod's Fluid runtime.
     fn addresses(&self) -> Vec<String> {
         let given = if self.masters.is_empty() { efc_k8s::masters_of_pod() } else { self.masters.clone() };
@@ -78,12 +83,13 @@ impl Context {
         self.output.print(value, to_text)
     }
 
-    /// Starts the sources of a dataset, read-only and without a mount. See
+    /// Starts the sources at `url`, read-only and without a mount. See
     /// [`RunningSource::start_all`].
-    pub(crate) async fn start_sources(&self, url: &str) -> Result<Vec<(String, RunningSource)>> {
+    pub(crate) async fn start_sources(&self, url: &str, more: &[String]) -> Result<Vec<(String, RunningSource)>> {
         let masters = self.addresses();
         let mut options = vec!["ro".into(), master_option(&masters.join(","))];
         options.extend(trust_option(&self.trust));
+        options.extend_from_slice(more);
         let log = LogArgs { log_level: String::new(), log_format: log::Format::Text, log_file: None };
         let spec = MountSpec::new(url, Path::new("/command"), &options, log, &efc_k8s::Fluid)?;
         RunningSource::start_all(&spec, &MountCluster::external(masters, self.trust.load()?)).await

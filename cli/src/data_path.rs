@@ -4,8 +4,8 @@
 use crate::context::Context;
 use crate::mounts;
 use efc_backend::object::options_from_env;
+use efc_catalog::warm::part_of;
 use efc_client::master::MasterClient;
-use efc_common::policy::Consistency;
 use efc_common::read_list::WHOLE;
 use efc_common::snapshot::split;
 use efc_common::source::{SecretRef, SourceSpec};
@@ -14,9 +14,11 @@ use efc_fuse::control::{self, Request, RunningMount};
 use efc_fuse::kernel::MountInfo;
 use efc_proto::control::{Dataset, DatasetRef, Mount};
 use efc_proto::convert::cache_policy;
+use efc_proto::telemetry::Target;
 use efc_source::options::MountOptions;
 use efc_source::resolve::resolve;
 use efc_source::spec::{ResolvedSource, SourceArg, Submount};
+use efc_sync::{SyncSide, TreeAddress};
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::ops::Range;
@@ -106,6 +108,16 @@ pub(crate) fn follow_links(text: &OsStr) -> OsString {
         return text.into();
     }
     fs_err::canonicalize(Path::new(text)).map_or_else(|_| text.into(), Into::into)
+}
+
+/// Returns the URL of its directory and its name, if `url` names a file.
+///
+/// # Errors
+/// Returns [`Kind::NotFound`] if it names nothing, or the store's error.
+pub(crate) async fn split_file<'a>(url: &'a str, store: &StoreArgs) -> Result<Option<(&'a str, &'a str)>> {
+    let address = TreeAddress { spec: store.source(url)?, below: Vec::new(), is_dataset: false };
+    let is_file = SyncSide::find(address, false).await?.only.is_some();
+    Ok(url.trim_end_matches('/').rsplit_once('/').filter(|_| is_file))
 }
 
 /// Splits a path into its names.
@@ -229,7 +241,6 @@ pub(crate) struct Sources {
     pub(crate) dataset: Option<Dataset>,
     /// The snapshot of `dataset` that is meant.
     pub(crate) snapshot: Option<String>,
-    pub(crate) consistency: Consistency,
 }
 
 /// A path within one source.
@@ -258,6 +269,11 @@ impl Located {
 }
 
 impl Root {
+    /// Returns whether this is a mount that belongs to another user, or lies outside this Pod.
+    pub(crate) fn is_foreign(&self) -> bool {
+        matches!(self, Root::Mount(mountpoint) if !control::may_control(mountpoint))
+    }
+
     /// Returns a client for the masters of the mount, or else for those of the command.
     pub(crate) async fn master(&self, context: &Context) -> Result<MasterClient> {
         let Root::Mount(mountpoint) = self else { return context.master() };
@@ -287,8 +303,7 @@ impl Root {
                     places.push(Submount { path: mount.path.clone(), read_only: false, mounted });
                 }
                 let snapshot = split(name).1.map(Into::into);
-                let consistency = dataset.consistency.parse()?;
-                Ok(Sources { places, dataset: Some(dataset), snapshot, consistency })
+                Ok(Sources { places, dataset: Some(dataset), snapshot })
             }
             Root::Mount(mountpoint) => sources_of_mount(mountpoint, context, store).await,
         }
@@ -316,10 +331,62 @@ async fn sources_of_mount(mountpoint: &Path, context: &Context, store: &StoreArg
             place.mounted.spec.options.insert("vers".into(), "4".into());
         }
     }
-    Ok(Sources { places, dataset, snapshot, consistency: resolved.consistency })
+    Ok(Sources { places, dataset, snapshot })
 }
 
 impl DataPath {
+    /// Describes this path for the masters. A mount of several URLs has a target for each.
+    ///
+    /// # Errors
+    /// Fails like [`Root::sources`], or with [`Kind::Unsupported`] for the snapshot of a URL.
+    pub(crate) async fn targets(&self, context: &Context, store: &StoreArgs) -> Result<Vec<Target>> {
+        let Sources { places, dataset, snapshot, .. } = self.root.sources(context, store).await?;
+        let path = show(&self.parts);
+        let snapshot = snapshot.unwrap_or_default();
+        if let Some(Dataset { name, mounts, .. }) = dataset {
+            // A mount of one source shows that at its top, wherever the dataset has it.
+            let at = match (&self.root, &places[..]) {
+                (Root::Mount(_), [only]) if only.path == "/" => {
+                    let is_it = |spec: SourceSpec| {
+                        spec.id() == only.mounted.spec.id() && spec.canonical_path() == only.mounted.spec.path
+                    };
+                    let mount = mounts.iter().find(|mount| source_of(&name, mount).is_ok_and(is_it));
+                    mount.map_or_default(|mount| names(&mount.path))
+                }
+                _ => Vec::new(),
+            };
+            let path = show(&[at, self.parts.clone()].concat());
+            return Ok(vec![Target { dataset: name, path, snapshot, source_json: String::new() }]);
+        }
+        if !snapshot.is_empty() {
+            return Err(Error::new(Kind::Unsupported, "the masters do not know the snapshots of a URL; use a dataset"));
+        }
+        let mut targets = Vec::new();
+        for Submount { path: at, mounted: ResolvedSource { mut spec, .. }, .. } in places {
+            let Some(mut below) = part_of(at.trim_end_matches('/'), &path) else { continue };
+            // A pin can be removed after its files.
+            let is_gone = |e: Error| if e.is(Kind::NotFound) { Ok(None) } else { Err(e) };
+            if let Root::Store(url) = &self.root
+                && let Some((above, name)) = split_file(url, store).await.or_else(is_gone)?
+            {
+                spec = store.source(above)?;
+                below = name.into();
+            }
+            // The mount that loads it has its own keys.
+            if !spec.secret.is_recordable() {
+                spec.secret = SecretRef::Env;
+            }
+            let source_json = spec.to_record()?;
+            targets.push(Target {
+                dataset: spec.url(),
+                path: show(&names(below)),
+                snapshot: String::new(),
+                source_json,
+            });
+        }
+        Ok(targets)
+    }
+
     /// Returns the one source that holds everything at this path.
     ///
     /// # Errors

@@ -14,8 +14,8 @@
 mod origin;
 mod walk;
 
-pub(crate) use origin::{DatasetSource, open_snapshot};
-pub(crate) use walk::{DatasetFile, DatasetTree, cluster_of, each_file};
+pub(crate) use origin::DatasetSource;
+pub(crate) use walk::{DatasetFile, DatasetTree, check_exists, cluster_of, each_file};
 
 /// The maximum number of directories that a walk lists concurrently.
 const CONCURRENT_LISTINGS: usize = 8;

@@ -44,6 +44,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
             ("dataset", "efc dataset create images s3://bucket/images --secret dir:/etc/efc/s3"),
             ("snapshot", "efc snapshot create images v1"),
             ("sync", "efc sync nfs://nas/export/images s3://bucket/images"),
+            ("undo", "efc undo dataset://images/train --as-of 10m --dry-run"),
             ("gateway", "efc gateway --master m1:7480"),
             ("volume", "efc volume create team-a nfs://nas/export/team-a --size 500GiB"),
         ],

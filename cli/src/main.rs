@@ -24,6 +24,7 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+mod as_user;
 mod cmd;
 mod context;
 mod data_path;
@@ -37,6 +38,7 @@ mod pki;
 mod progress;
 #[cfg(test)]
 mod reference;
+mod sync_job;
 mod table;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};

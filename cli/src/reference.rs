@@ -82,9 +82,13 @@ fn the_reference_has_every_metric() {
 /// The flags that several commands describe in their own words, each with its one meaning.
 const SHARED_FLAGS: &[(&str, &str)] = &[
     ("advertise", "the address at which others reach this process"),
+    ("all", "everything, instead of some paths"),
     ("authority", "the directory from `efc pki init`"),
     ("bandwidth", "the most bytes per second"),
+    ("check", "fail unless all is healthy"),
     ("concurrency", "how many transfers run at a time"),
+    ("consistency", "the consistency of a dataset's mounts"),
+    ("delete", "also delete what the original lacks"),
     ("dry-run", "report, and change nothing"),
     ("endpoint", "the socket of the CSI driver"),
     ("for", "how long a certificate or a token is valid"),
@@ -94,11 +98,14 @@ const SHARED_FLAGS: &[(&str, &str)] = &[
     ("memory-limit", "the most memory for the processes that it starts"),
     ("mirror", "the mirror of a dataset"),
     ("option", "mount options, which include those of the store"),
+    ("path", "where a source appears in its dataset"),
+    ("pin", "keep all of a dataset cached"),
     ("role", "the role in a certificate"),
     ("secret", "where a store's credentials are"),
     ("supervisor", "the socket of `efc supervisor`"),
     ("tls", "the directory with a server's certificate"),
     ("to", "the directory for a new certificate"),
+    ("ttl", "how long a dataset's data stays cached"),
 ];
 
 #[test]

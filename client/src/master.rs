@@ -8,6 +8,7 @@
 //! that. For example, creating the same dataset twice creates it once. Registering a worker twice
 //! just starts a new incarnation (lifetime) of it.
 
+mod pins;
 mod pool;
 mod recovery;
 mod routing;
@@ -260,6 +261,22 @@ impl MasterClient {
         self.call(Route::Any, which, |mut c, r| async move { c.get_dataset(r).await }).await
     }
 
+    /// Replaces the dataset that has this id and revision, and returns the next revision.
+    ///
+    /// # Errors
+    /// Returns [`Kind::Stale`] if somebody else has changed it meanwhile.
+    pub async fn change_dataset(&self, dataset: &Dataset) -> Result<Dataset> {
+        self.call(Route::Leader, dataset, |mut c, r| async move { c.change_dataset(r).await }).await
+    }
+
+    /// Waits up to [`ORDER_POLL`] for a later revision of a dataset, and returns what a master has.
+    ///
+    /// # Errors
+    /// Returns [`Kind::NotFound`] if that master does not know the dataset.
+    pub async fn watch_dataset(&self, known: &efc_proto::control::DatasetRevision) -> Result<Dataset> {
+        self.call_within(Route::Any, ORDER_POLL, known, |mut c, r| async move { c.watch_dataset(r).await }).await
+    }
+
     /// Returns all datasets, sorted by name.
     ///
     /// # Errors
@@ -271,7 +288,7 @@ impl MasterClient {
     /// Records a run of `efc sync --mirror`.
     ///
     /// # Errors
-    /// Fails if the dataset has been deleted, or if a master may be too old.
+    /// Fails if the dataset has been deleted.
     pub async fn record_mirror_run(&self, run: &efc_proto::telemetry::MirrorRun) -> Result<()> {
         self.call(Route::Leader, run, |mut c, r| async move { c.record_mirror_run(r).await }).await.map(drop)
     }

@@ -16,6 +16,7 @@
 //!   pinged on the same connection, and is abandoned only if the ping also fails.
 //! - A read may come from a copy on another worker. Any failure there sends it to the owner.
 //! - A worker that lags behind the others costs a fraction of a second, and is then avoided.
+//! - Any worker of this protocol version stands in for owners of another.
 //! - If no worker is available, the error is [`Kind::Unavailable`] and the caller reads from the
 //!   origin itself. Origin errors, such as a stale or missing file, are returned unchanged.
 
@@ -33,11 +34,11 @@ mod request;
 mod warm;
 mod write;
 
-pub use exchange::{Exchange, Lent, Loan};
+pub use exchange::{Borrowed, Exchange, Lent, Loan};
 pub use locations::DirectRead;
 pub use many::{ManyStream, ReadItem};
 pub use payload::{Chunk, Payload, SharedRun, Tier};
-pub use prefetch::PrefetchItem;
+pub use prefetch::{HostCopy, PrefetchItem};
 pub use read::ReadStream;
 pub use warm::Replicas;
 
@@ -53,11 +54,12 @@ use efc_common::hedge::HedgeBudget;
 use efc_common::id::{ContentId, SourceId, WorkerId};
 use efc_common::metrics::counter;
 use efc_common::node::Node;
-use efc_common::policy::CachePolicy;
+use efc_common::policy::{CachePolicy, PinMark};
 use efc_common::recent::Recent;
 use efc_common::ring::{Member, RingKey};
 use efc_common::source::{SourceKind, SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
+use efc_common::throttle::{Rates, Throttle};
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use efc_proto::convert::entry_from_wire;
@@ -76,6 +78,8 @@ use tokio::sync::Semaphore;
 
 /// The maximum size of a directory listing from a worker.
 const LISTING_BYTES_MAX: usize = 1 << 30;
+/// The entries that a bucket lists with one request.
+const PAGE_ENTRIES: u64 = 1000;
 /// More files than a mount prefetches before it reads them.
 const PUBLIC_GENERATION: usize = 50_000;
 
@@ -94,6 +98,8 @@ pub struct FileRef {
     pub reader: Actor,
     /// Where the file is, if the workers need to know. See [`Peers::file`].
     pub place: Option<data::Place>,
+    /// The pin for which the file is loaded or pinned.
+    pub pin: Option<PinMark>,
 }
 
 impl FileRef {
@@ -107,6 +113,7 @@ impl FileRef {
             size: node.attr.size,
             reader: Actor::default(),
             place: None,
+            pin: None,
         }
     }
 }
@@ -135,6 +142,9 @@ pub struct PeersOptions {
     pub cache: CachePolicy,
     /// Whether workers should fetch the attributes that the origin's listings omit.
     pub attributes: bool,
+    /// Limits what the workers fetch for this client, which then sends them no rate limits. Without
+    /// it, each worker applies those of the source by itself.
+    pub throttle: Option<Arc<Throttle>>,
 }
 
 impl Default for PeersOptions {
@@ -150,6 +160,7 @@ impl Default for PeersOptions {
             location_bytes: 4 << 20,
             cache: CachePolicy::default(),
             attributes: false,
+            throttle: None,
         }
     }
 }
@@ -252,7 +263,8 @@ impl Peers {
         me: Identity,
         options: PeersOptions,
     ) -> Self {
-        Peers { inner: PeersState::new(ring, Some((source, keys)), me, options) }
+        let source = KeyedSource::new(source, keys, options.cache, &options);
+        Peers { inner: PeersState::new(ring, Some(source), me, options) }
     }
 
     /// Returns a client that reads another source through the same workers.
@@ -282,11 +294,11 @@ impl Peers {
         FileRef { place, ..FileRef::new(self.source(), node) }
     }
 
-    /// Changes the credentials and rate limits that workers use for the origin. `source` may only
-    /// differ in its secret and its [`efc_common::source::RATES`] options. Requests in flight
-    /// finish with the old values.
-    pub fn replace_source(&self, source: SourceSpec, keys: Option<StaticKeys>) {
-        self.inner.pool.replace_source(source, keys);
+    /// Changes the credentials and the policy that workers use. `source` may only differ as
+    /// [`SourceSpec::is_same_but_for_access`] allows. Requests in flight finish with the old
+    /// values.
+    pub fn replace_source(&self, source: SourceSpec, keys: Option<StaticKeys>, cache: CachePolicy) {
+        self.inner.pool.replace_source(KeyedSource::new(source, keys, cache, &self.inner.options));
     }
 
     /// Returns whether a recent reply has shown that the stored mode of a file lets everybody read.
@@ -312,7 +324,18 @@ impl Peers {
     /// Returns whether the source has a rate limit now, for which prefetches would compete with
     /// reads.
     pub fn is_rate_limited(&self) -> bool {
-        self.inner.pool.is_rate_limited()
+        self.rates().is_limited()
+    }
+
+    /// Returns the rates of [`PeersOptions::throttle`].
+    pub fn rates(&self) -> Rates {
+        self.throttle().map_or_default(Throttle::rates)
+    }
+
+    /// Returns [`PeersOptions::throttle`]. A read does not wait for it, because that wait would
+    /// count towards its timeout. It owes what it has fetched instead, and the reader waits.
+    pub fn throttle(&self) -> Option<&Throttle> {
+        self.inner.options.throttle.as_deref()
     }
 
     /// Reads `range` directly from a local worker's shared memory, without sending a request.
@@ -361,7 +384,7 @@ impl Peers {
     /// Reads many small ranges with one round trip per owner. Each range must be within one block.
     /// Results arrive in any order.
     pub fn read_many(&self, items: Vec<ReadItem>, flags: ReadFlags) -> ManyStream {
-        ManyStream::new(self.inner.clone(), items, flags, None)
+        ManyStream::new(self.inner.clone(), items, flags)
     }
 
     /// Returns a listing of `dir` that is at most `max_age` old. `known` is the version that the
@@ -419,10 +442,16 @@ impl Peers {
     }
 
     async fn fetch_listing(&self, key: RingKey, request: Message) -> Result<SharedListing> {
+        if let Some(throttle) = self.throttle() {
+            throttle.take_requests(0).await;
+        }
         let frames = self.inner.request_owners(&self.inner.ring.current(), key, &request, LISTING_BYTES_MAX).await?;
         let mut listing = SharedListing::default();
         for frame in frames {
             add_listing(&mut listing, frame).map_err(|e| no_worker(Some(e)))?;
+        }
+        if let Some(throttle) = self.throttle().filter(|_| listing.from_origin) {
+            throttle.owe(1 + listing.entries.len() as u64 / PAGE_ENTRIES, 0);
         }
         Ok(listing)
     }
@@ -460,9 +489,9 @@ impl PeersState {
     fn new(ring: Arc<RingWatch>, source: Option<KeyedSource>, me: Identity, options: PeersOptions) -> Arc<Self> {
         let tasks = TaskGroup::new();
         Arc::new(PeersState {
-            source: source.as_ref().map_or_else(SourceId::default, |(spec, _)| spec.cache_id()),
-            origin: source.as_ref().map_or_else(SourceId::default, |(spec, _)| spec.id()),
-            needs_places: source.as_ref().is_some_and(|(spec, _)| spec.kind == SourceKind::Nfs)
+            source: source.as_ref().map_or_else(SourceId::default, |source| source.spec.cache_id()),
+            origin: source.as_ref().map_or_else(SourceId::default, |source| source.spec.id()),
+            needs_places: source.as_ref().is_some_and(|source| source.spec.kind == SourceKind::Nfs)
                 && me.trust.own().is_some_and(|own| own.is_tenant()),
             pool: Pool::new(ring.clone(), source, me, options.clone(), tasks.clone()),
             hedges: HedgeBudget::default(),
@@ -529,17 +558,11 @@ fn wire_read(file: &FileRef, range: &Range<u64>, flags: ReadFlags) -> data::Read
         fill_only: false,
         cached_only: flags.cached_only,
         by_location: false,
-        knows_appended: true,
-        needs_memory: false,
         user: efc_proto::convert::actor_to_wire(&file.reader),
         via: data::Via::Owner.into(),
         place: file.place.clone(),
+        pin: file.pin.map(Into::into),
     }
-}
-
-/// Returns whether `via` asks another worker than an owner.
-fn is_copy(via: data::Via) -> bool {
-    matches!(via, data::Via::Copy | data::Via::CopyIfRepeated)
 }
 
 /// Returns the maximum payload of the replies to a read of `range`. Workers widen the range to

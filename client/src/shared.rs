@@ -12,7 +12,7 @@ use efc_common::block::{GRANULE_BYTES, SEGMENT_BYTES};
 use efc_common::checksum;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
-use efc_proto::shared::{Seals, in_whole_file};
+use efc_proto::shared::{Seals, WHOLE_FILES, in_whole_file, whole_place};
 use rustix::pipe::{SpliceFlags, splice};
 use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -26,9 +26,9 @@ struct SharedTier {
     terms: data::SharedDirectory,
     data: OwnedFd,
     seals: Seals,
-    /// The tier is divided into slots of one segment each. If this file is present, it holds the
-    /// odd-numbered slots, and `data` holds the rest.
-    whole: Option<OwnedFd>,
+    /// The tier is divided into slots of one segment each. If these files are present, they hold
+    /// the odd-numbered slots, and `data` holds the rest.
+    whole: Option<[OwnedFd; WHOLE_FILES]>,
     token: Option<OwnedFd>,
 }
 
@@ -69,7 +69,7 @@ impl SharedTiers {
         if let Some((data, seals)) = files.next().zip(files.next()) {
             let terms = Default::default();
             let seals = Seals::open(&seals)?;
-            all.push(SharedTier { terms, data, seals, whole: files.next(), token: None });
+            all.push(SharedTier { terms, data, seals, whole: Vec::from_iter(files).try_into().ok(), token: None });
         }
         Ok(SharedTiers(all))
     }
@@ -136,12 +136,15 @@ impl SharedTiers {
                     .with("part", format!("{}..{}", part.start, part.end)));
             }
         };
-        let file = match &tier.whole {
-            Some(whole) if in_whole_file(location.at / SEGMENT_BYTES as u64) => whole,
-            _ => &tier.data,
-        };
-        let at = if location.appended_at == 0 { location.at } else { location.appended_at };
-        Ok((tier, file, at))
+        let slot = location.at / SEGMENT_BYTES as u64;
+        Ok(match &tier.whole {
+            Some(files) if in_whole_file(slot) => {
+                let (file, at) = whole_place(slot);
+                (tier, &files[file], at)
+            }
+            _ if location.appended_at == 0 => (tier, &tier.data, location.at),
+            _ => (tier, &tier.data, location.appended_at),
+        })
     }
 
     /// Reads `bytes` bytes at file offset `offset` into one buffer. `locations` lists the

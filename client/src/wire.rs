@@ -56,8 +56,6 @@ use tracing::debug_span;
 const OUT_BYTES_MAX: usize = 4 << 20;
 /// The size of the read buffer for headers and small messages. Large payloads bypass it.
 const STAGE_BYTES: usize = 4096;
-/// The limit on concurrent requests if the worker does not advertise one.
-const REQUESTS_DEFAULT: u32 = 16;
 /// The receive buffer size for Unix sockets, which the kernel does not tune automatically.
 const UNIX_BUFFER_BYTES: usize = 2 << 20;
 /// What a request adds to a connection's load, apart from its bytes.
@@ -259,8 +257,7 @@ impl Connection {
         let shared = hello.share.then(|| SharedTiers::new(&hello.directories, tiers)).and_then(|shared| {
             shared.inspect_err(|e| tracing::warn!(error = %e, "cannot read the local worker's tiers directly")).ok()
         });
-        let requests = if hello.requests == 0 { REQUESTS_DEFAULT } else { hello.requests };
-        let request_permits = Arc::new(Semaphore::new(requests as usize));
+        let request_permits = Arc::new(Semaphore::new(hello.requests as usize));
         let read_side = inner.clone();
         tasks.spawn(async move {
             let why = match read_side.read_loop(&mut reader, &files).await {
@@ -387,7 +384,11 @@ impl Connection {
         ));
         let left_ms = deadline.saturating_duration_since(Instant::now()).as_millis().clamp(1, u32::MAX as u128);
         let head = frame::encode_head(request, left_ms as u32, message, 0)?;
-        let items = if let Message::ReadMany(m) = message { m.items.len() } else { 1 };
+        let items = match message {
+            Message::ReadMany(many) => many.items.len(),
+            Message::Borrow(borrow) => borrow.batch.len().max(1),
+            _ => 1,
+        };
         let (tx, rx) = mpsc::unbounded_channel();
         // The byte and frame limits bound this channel, so the reader task never has to wait for a
         // slow caller.

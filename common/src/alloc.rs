@@ -1,20 +1,25 @@
 //! Tunes glibc's allocator (`mallopt(3)`) for processes that pass large buffers between threads.
 
+use crate::host::{cores, memory_limit_bytes};
 use crate::metrics::gauge;
 use std::sync::LazyLock;
 use std::time::Duration;
+
+/// An arena may keep 32 MiB that nobody uses, which is under 1% of this.
+const BYTES_PER_ARENA: u64 = 4 << 30;
 
 /// Configures the allocator to reuse large buffers.
 ///
 /// With the defaults, every received 1 MiB buffer is mapped and faulted in again. In measurements,
 /// this cost up to three times the CPU on the receive path.
 ///
-/// The number of arenas is limited so that threads can reuse each other's freed buffers. A large
-/// host gets more, because each has one lock. That needs a first call before other threads exist.
+/// Each arena has one lock, but also keeps freed buffers from the threads of other arenas. There is
+/// one for each core, as far as memory allows. That needs a first call before other threads exist.
 /// Allocations below `mmap_bytes` come from the heap. Up to `trim_bytes` of free memory stay at the
 /// top of the heap.
 pub fn tune(mmap_bytes: i32, trim_bytes: i32) {
-    static ARENAS: LazyLock<i32> = LazyLock::new(|| 2 * crate::host::scale() as i32);
+    static ARENAS: LazyLock<i32> =
+        LazyLock::new(|| (memory_limit_bytes() / BYTES_PER_ARENA).min(cores() as u64).max(2) as i32);
     // SAFETY: these calls only set allocator parameters. The first never changes, and glibc's own
     // `free` changes the others while threads allocate. A rejected value has no effect.
     unsafe {

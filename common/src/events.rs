@@ -29,18 +29,28 @@ pub enum EventKind {
     Conflict,
     /// A certificate, a login or a storage credential was rejected.
     Refusal,
+    /// A warm-up failed, or a pin cannot be kept.
+    Failure,
     /// An operator changed something.
     Change,
 }
 
 impl EventKind {
     /// All kinds.
-    pub const ALL: [EventKind; 7] =
-        [Self::Join, Self::Leave, Self::Death, Self::Failover, Self::Conflict, Self::Refusal, Self::Change];
+    pub const ALL: [EventKind; 8] = [
+        Self::Join,
+        Self::Leave,
+        Self::Death,
+        Self::Failover,
+        Self::Conflict,
+        Self::Refusal,
+        Self::Failure,
+        Self::Change,
+    ];
 
     /// Returns the name used on the wire and in the dashboard.
     pub fn name(self) -> &'static str {
-        ["join", "leave", "death", "failover", "conflict", "refusal", "change"][self as usize]
+        ["join", "leave", "death", "failover", "conflict", "refusal", "failure", "change"][self as usize]
     }
 }
 

@@ -33,11 +33,15 @@ pub fn memory_limit_bytes() -> u64 {
     [cgroup, v1, machine].into_iter().flatten().min().unwrap_or(1 << 30)
 }
 
+/// Returns the number of cores that this process may use.
+pub fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// Returns by how much to multiply a default that suits 16 cores and 64 GiB, from 1 to 8. Larger
 /// hosts have faster links, which need more data in flight.
 pub fn scale() -> u64 {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
-    (cores / 16).min(memory_limit_bytes() / (64 << 30)).clamp(1, 8)
+    (cores() as u64 / 16).min(memory_limit_bytes() / (64 << 30)).clamp(1, 8)
 }
 
 /// Checks a budget of memory at the start, because the kernel would kill the process only when it

@@ -111,10 +111,12 @@ fn units_of(total: u64) -> u64 {
     (total / UNIT).clamp(1, u32::MAX as u64)
 }
 
-/// A token bucket that allows `rate` units per second, with a burst of one second's worth. A rate
-/// of 0 means unlimited. The rate can change at any time.
+/// A token bucket that allows `rate` units per second. A rate of 0 means unlimited. The rate can
+/// change at any time.
 #[derive(Debug)]
 pub struct RateLimit {
+    /// For how many seconds unused units accumulate.
+    burst_seconds: f64,
     /// Only modified while `state` is locked.
     rate: AtomicU64,
     state: Mutex<Bucket>,
@@ -127,36 +129,46 @@ pub struct RateLimit {
 struct Bucket {
     /// The total number of units requested so far.
     taken: f64,
-    /// The total number of units allowed so far. It exceeds `taken` by at most one second's worth.
+    /// The total number of units allowed so far. It exceeds `taken` by at most a burst.
     allowed: f64,
     /// The time of the last refill.
     at: Instant,
 }
 
-impl Bucket {
-    fn refill(&mut self, rate: f64) {
-        let now = Instant::now();
-        let allowed = self.allowed + now.duration_since(self.at).as_secs_f64() * rate;
-        self.allowed = allowed.min(self.taken + rate);
-        self.at = now;
-    }
-}
-
 impl RateLimit {
-    /// Creates a limit of `rate` units (bytes or requests) per second. 0 means unlimited.
+    /// Creates a limit of `rate` units (bytes or requests) per second, with a burst of one second's
+    /// worth. 0 means unlimited.
     pub fn new(rate: u64) -> Self {
-        let bucket = Bucket { taken: 0.0, allowed: rate as f64, at: Instant::now() };
-        RateLimit { rate: AtomicU64::new(rate), state: Mutex::new(bucket), changed: Notify::new() }
+        RateLimit::with_burst(rate, Duration::from_secs(1))
+    }
+
+    pub(crate) fn with_burst(rate: u64, burst: Duration) -> Self {
+        let state = Mutex::new(Bucket { taken: 0.0, allowed: 0.0, at: Instant::now() });
+        let burst_seconds = burst.as_secs_f64();
+        let limit = RateLimit { burst_seconds, rate: AtomicU64::new(0), state, changed: Notify::new() };
+        limit.set(rate);
+        limit
+    }
+
+    fn burst(&self, rate: u64) -> f64 {
+        (rate as f64 * self.burst_seconds).ceil()
+    }
+
+    fn refill(&self, bucket: &mut Bucket, rate: u64) {
+        let now = Instant::now();
+        let allowed = bucket.allowed + now.duration_since(bucket.at).as_secs_f64() * rate as f64;
+        bucket.allowed = allowed.min(bucket.taken + self.burst(rate));
+        bucket.at = now;
     }
 
     /// Changes the rate. The new rate also applies to callers that are already waiting.
     pub fn set(&self, rate: u64) {
         let mut bucket = self.state.lock();
         let before = self.rate.swap(rate, Relaxed);
-        bucket.refill(before as f64);
+        self.refill(&mut bucket, before);
         // If there was no limit before, start with a full bucket.
-        let credit = if before == 0 { rate as f64 } else { bucket.allowed - bucket.taken };
-        bucket.allowed = bucket.taken + credit.min(rate as f64);
+        let credit = if before == 0 { self.burst(rate) } else { bucket.allowed - bucket.taken };
+        bucket.allowed = bucket.taken + credit.min(self.burst(rate));
         drop(bucket);
         self.changed.notify_waiters();
     }
@@ -168,8 +180,11 @@ impl RateLimit {
 
     /// Takes `units` without waiting. Any deficit delays later callers.
     pub fn owe(&self, units: u64) {
+        if self.rate() == 0 {
+            return;
+        }
         let mut bucket = self.state.lock();
-        bucket.refill(self.rate() as f64);
+        self.refill(&mut bucket, self.rate());
         bucket.taken += units as f64;
     }
 
@@ -183,7 +198,7 @@ impl RateLimit {
         }
         let mine = {
             let mut bucket = self.state.lock();
-            bucket.refill(self.rate() as f64);
+            self.refill(&mut bucket, self.rate());
             bucket.taken += units as f64;
             bucket.taken
         };
@@ -191,12 +206,12 @@ impl RateLimit {
             let changed = self.changed.notified();
             let wait = {
                 let mut bucket = self.state.lock();
-                let rate = self.rate() as f64;
-                bucket.refill(rate);
-                if rate == 0.0 || bucket.allowed >= mine {
+                let rate = self.rate();
+                self.refill(&mut bucket, rate);
+                if rate == 0 || bucket.allowed >= mine {
                     return;
                 }
-                Duration::from_secs_f64((mine - bucket.allowed) / rate)
+                Duration::from_secs_f64((mine - bucket.allowed) / rate as f64)
             };
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}

@@ -5,11 +5,13 @@
 
 mod file;
 mod fold;
+mod tail;
+
+pub use tail::{create_tail_file, share_tail, tail};
 
 use crate::printable::Printable;
 use crate::spelling::did_you_mean;
 use crate::{Error, Kind, Result};
-use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::{Mutex, OnceLock};
 use tracing::field::{Field, Visit};
@@ -37,33 +39,6 @@ const LEVELS: [&str; 5] = ["error", "warn", "info", "debug", "trace"];
 
 /// The handle for changing the filter of the installed logger.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
-
-/// A copy of the most recent log lines, because a process usually cannot read back its own stderr.
-static TAIL: parking_lot::Mutex<VecDeque<u8>> = parking_lot::Mutex::new(VecDeque::new());
-const TAIL_BYTES: usize = 64 << 10;
-
-struct TailWriter;
-
-impl std::io::Write for TailWriter {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        let mut tail = TAIL.lock();
-        tail.extend(bytes);
-        while tail.len() > TAIL_BYTES {
-            let first_line = tail.iter().position(|b| *b == b'\n').map_or(tail.len(), |end| end + 1);
-            tail.drain(..first_line);
-        }
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
-/// Returns the last 64 KiB of this process's log.
-pub fn tail() -> String {
-    String::from_utf8_lossy(TAIL.lock().make_contiguous()).into_owned()
-}
 
 fn filter(level: &str) -> Result<Targets> {
     // The parser would take any other word for a module, and log nothing else.
@@ -137,7 +112,7 @@ pub fn install(level: &str, format: Format, file: Option<&Path>) -> Result<()> {
         Format::Text => lines.fmt_fields(PrintableFields).with_filter(AbortedReplyFilter).boxed(),
         Format::Json => lines.json().with_filter(AbortedReplyFilter).boxed(),
     };
-    let tail = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(|| TailWriter);
+    let tail = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(|| tail::TailWriter);
     let tail = tail.fmt_fields(PrintableFields).with_filter(AbortedReplyFilter);
     let twice = || Error::new(Kind::AlreadyExists, "a logger is already installed");
     let logger = tracing_subscriber::registry().with(filter).with(fold::Fold).with(tail).with(lines);

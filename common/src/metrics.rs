@@ -98,7 +98,12 @@ pub const TABLE: &[Metric] = &[
     m("efc_fuse_passthrough_opens_total", Series::Counter, "", "opens of files that the kernel reads by itself"),
     m("efc_fuse_inodes", Series::Gauge, "", "inodes that the kernel may still reference"),
     m("efc_fuse_hidden_names_total", Series::Counter, "reason", "origin names that cannot be shown, with the reason"),
-    m("efc_fuse_listings_ahead_total", Series::Counter, "outcome", "prefetched directory listings: fetched, used"),
+    m(
+        "efc_fuse_listings_ahead_total",
+        Series::Counter,
+        "outcome",
+        "prefetched directory listings: fetched, used, renewed",
+    ),
     m(
         "efc_read_hits_total",
         Series::Counter,
@@ -221,6 +226,7 @@ pub const TABLE: &[Metric] = &[
         "connections and calls rejected because of a missing certificate or role",
     ),
     m("efc_certificate_expires", Series::Gauge, "", "expiry of this process's certificate, as Unix time in seconds"),
+    m("efc_data_requests_total", Series::Counter, "op", "requests that a worker has received"),
     m("efc_data_refused_total", Series::Counter, "reason", "data-plane frames or handshakes refused"),
     m("efc_master_is_leader", Series::Gauge, "", "1 on the leader"),
     m("efc_master_term", Series::Gauge, "", "Raft term"),
@@ -304,7 +310,24 @@ pub const TABLE: &[Metric] = &[
     ),
     m("efc_downloads_total", Series::Counter, "", "origin requests for those bytes (exported by the leader)"),
     m("efc_cross_zone_bytes_total", Series::Counter, "", "data that crossed between zones (exported by the leader)"),
-    m("efc_master_alerts", Series::Gauge, "cause", "alerts that the dashboard shows (exported by the leader)"),
+    m(
+        "efc_dataset_cached_ratio",
+        Series::Gauge,
+        "dataset",
+        "cached share, up to 5 minutes old (exported by the leader)",
+    ),
+    m("efc_pin_cached_ratio", Series::Gauge, "dataset,pin", "cached share of a pin (exported by the leader)"),
+    m("efc_pinned_bytes", Series::Gauge, "worker", "space that pinned data takes (exported by the leader)"),
+    m("efc_volume_used_bytes", Series::Gauge, "volume", "size of a volume's files (exported by the leader)"),
+    m("efc_volume_used_files", Series::Gauge, "volume", "files and directories in a volume (exported by the leader)"),
+    m("efc_volume_quota_bytes", Series::Gauge, "volume", "quota of a volume, if it has one (exported by the leader)"),
+    m("efc_volume_quota_files", Series::Gauge, "volume", "the same for its files (exported by the leader)"),
+    m(
+        "efc_master_alerts",
+        Series::Gauge,
+        "cause",
+        "alerts that the dashboard and `efc status` show (exported by the leader)",
+    ),
     m("efc_master_history_bytes", Series::Gauge, "", "size of the history that this master keeps"),
 ];
 

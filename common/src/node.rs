@@ -180,3 +180,29 @@ pub struct Entry {
     /// backend looks each one up.
     pub node: Node,
 }
+
+/// An upper bound on the timestamp granularity of an origin, with a margin for scheduling delays.
+/// Linux NFS servers tick every 1 to 10 ms.
+pub const TIMESTAMP_GRANULARITY_MAX: std::time::Duration = std::time::Duration::from_secs(1);
+
+impl Node {
+    /// Returns whether this is a file that cannot change without getting a new version. If versions
+    /// are timestamps, a file can change unnoticed until the server's clock has ticked.
+    pub fn is_stable(&self, has_timed_versions: bool) -> bool {
+        let is_recent = || Time::now().secs.abs_diff(self.attr.ctime.secs) <= TIMESTAMP_GRANULARITY_MAX.as_secs();
+        self.attr.kind == FileKind::File && !(has_timed_versions && is_recent())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_has_just_changed_on_a_nas_is_not_stable() {
+        let mut node = Node { locator: "f".into(), version: "1".into(), attr: Attr::object(1, Time::now()) };
+        assert!(!node.is_stable(true) && node.is_stable(false));
+        node.attr.ctime.secs -= 2;
+        assert!(node.is_stable(true));
+    }
+}

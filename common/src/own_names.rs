@@ -16,6 +16,9 @@ pub const OWNER_FILE: &[u8] = b".efc-mirror";
 /// Starts the name of a copy that `efc sync` has not completed. 16 hexadecimal digits follow.
 pub const SYNC_PREFIX: &str = ".efc-sync-";
 
+/// Has the attributes of its directory for a moment, so that a bucket's history keeps them.
+pub const DIRECTORY_RECORD: &[u8] = b".efc-removed-directory";
+
 /// Returns whether no mount, gateway, snapshot or copy may show `name`.
 pub fn is_own_name(name: &[u8]) -> bool {
     // In a bucket, a name with this suffix stands for the same key.
@@ -27,7 +30,7 @@ pub fn is_own_name(name: &[u8]) -> bool {
 
 /// Returns whether `name` is a file of EFC's that is worthless once its directory is removed.
 pub fn is_disposable(name: &[u8]) -> bool {
-    name.starts_with(TRACE_PREFIX.as_bytes()) || is_sync_draft(name)
+    name.starts_with(TRACE_PREFIX.as_bytes()) || is_sync_draft(name) || name == DIRECTORY_RECORD
 }
 
 /// Returns whether `name` is that of a copy that `efc sync` has not completed.

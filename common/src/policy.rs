@@ -90,6 +90,37 @@ pub struct CachePolicy {
     /// The id of the dataset whose secret encrypts the segments on disk, or 0 if there is no
     /// dataset.
     pub dataset: u64,
+    /// The revision of that dataset.
+    pub revision: u64,
+}
+
+/// Parses the time after which a dataset's cached data expires. 0 stands for never.
+///
+/// # Errors
+/// Returns [`Kind::Invalid`] if `text` is no duration.
+pub fn parse_ttl_seconds(text: &str) -> Result<u64> {
+    // Rounded down, half a second would mean for ever.
+    Ok(parse_duration(text)?.as_secs_f64().ceil() as u64)
+}
+
+/// Says which pin holds a segment (decision 0067).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct PinMark {
+    /// The pin's number, or 0 if no pin of the masters manages the segment.
+    pub tag: u16,
+    /// The latest round that has found the segment in one of the pin's files, or 0.
+    pub round: u16,
+}
+
+impl PinMark {
+    /// The pins of paths have tags below this one, and those of datasets have the others.
+    pub const DATASET_TAGS: u16 = 0x8000;
+
+    /// Returns the mark of a pinned dataset. Two datasets whose ids are 32,768 apart share it.
+    /// Their rounds then unpin each other's data, which stays cached.
+    pub fn of_dataset(id: u64) -> PinMark {
+        PinMark { tag: if id == 0 { 0 } else { id as u16 | Self::DATASET_TAGS }, round: 0 }
+    }
 }
 
 #[cfg(test)]

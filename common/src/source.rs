@@ -438,6 +438,15 @@ impl SourceSpec {
         Ok(spec)
     }
 
+    /// Encodes the source for [`SourceSpec::from_record`].
+    ///
+    /// # Errors
+    /// [`Kind::Invalid`] if a path in it is not UTF-8.
+    pub fn to_record(&self) -> Result<String> {
+        let failed = |e| Error::new(Kind::Invalid, format!("cannot encode source {}", self.url())).caused_by(e);
+        serde_json::to_string(self).map_err(failed)
+    }
+
     /// Checks that parsing the URL and options yields this value, so that each source has only one
     /// spelling.
     ///
@@ -474,6 +483,28 @@ impl SourceSpec {
     pub fn take_rates(&mut self, options: &BTreeMap<String, String>) {
         let rates = options.iter().filter(|(name, _)| RATES.contains(&name.as_str()));
         self.options.extend(rates.map(|(name, value)| (name.clone(), value.clone())));
+    }
+
+    /// Replaces some of the [`RATES`]. `0` removes one.
+    pub fn set_rates<'a>(&mut self, rates: impl IntoIterator<Item = (&'a str, &'a str)>) {
+        for (name, rate) in rates {
+            match rate {
+                "0" => self.options.remove(name),
+                _ => self.options.insert(name.into(), rate.into()),
+            };
+        }
+    }
+
+    /// Returns this source without its [`RATES`].
+    pub fn without_rates(mut self) -> SourceSpec {
+        self.options.retain(|name, _| !RATES.contains(&name.as_str()));
+        self
+    }
+
+    /// Returns whether `other` differs at most in what a running mount can change: its credentials
+    /// and its [`RATES`].
+    pub fn is_same_but_for_access(&self, other: &SourceSpec) -> bool {
+        SourceSpec { secret: other.secret.clone(), ..self.clone() }.without_rates() == other.clone().without_rates()
     }
 
     /// Makes reads find the versions that a snapshot names, if the origin keeps them.

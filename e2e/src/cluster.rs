@@ -19,6 +19,16 @@ pub(crate) fn ready_line(log: &Path, key: &str) -> Option<Value> {
     text.lines().rev().filter_map(|l| serde_json::from_str::<Value>(l).ok()).find(|v| v.get(key).is_some())
 }
 
+fn stop_with(name: &str, child: Option<Guarded>, signal: Signal) -> Result<()> {
+    let Some(mut child) = child else { bail!("{name} is not running") };
+    child.signal(signal)?;
+    match child.wait_exit(Duration::from_secs(60)) {
+        Some(s) if s.success() => Ok(()),
+        Some(s) => bail!("{name} exited with {s}:\n{}", child.log_tail()),
+        None => bail!("{name} did not exit after {signal}:\n{}", child.log_tail()),
+    }
+}
+
 /// A master process.
 pub struct Master {
     /// The Raft node id.
@@ -31,13 +41,15 @@ pub struct Master {
     pub child: Option<Guarded>,
     /// The arguments for the next start.
     pub args: Vec<String>,
+    /// The `efc` for the next start.
+    pub program: PathBuf,
     dir: PathBuf,
     _ports: [Port; 2],
 }
 
 impl Master {
     fn start(&mut self) -> Result<()> {
-        let mut command = Command::new(program("efc")?);
+        let mut command = Command::new(&self.program);
         command.arg("master").args(&self.args).env("EFC_EVENTS_TOKEN", EVENTS_TOKEN);
         let name = format!("master{}", self.node);
         let log = self.dir.join(format!("{name}.log"));
@@ -55,6 +67,14 @@ impl Master {
         if let Some(mut child) = self.child.take() {
             child.kill_hard();
         }
+    }
+
+    /// Sends SIGTERM and waits for the master to exit.
+    ///
+    /// # Errors
+    /// Fails if the master does not exit cleanly.
+    pub fn stop(&mut self) -> Result<()> {
+        stop_with(&format!("master {}", self.node), self.child.take(), Signal::SIGTERM)
     }
 
     /// Kills the master and deletes its data directory.
@@ -85,13 +105,13 @@ pub struct WorkerSpec {
 }
 
 /// Returns a command that runs `efc` under the host name `host`, or the real one if that is empty.
-pub(crate) fn efc_on_host(host: &str) -> Result<Command> {
+pub(crate) fn efc_on_host(efc: &Path, host: &str) -> Command {
     if host.is_empty() {
-        return Ok(Command::new(program("efc")?));
+        return Command::new(efc);
     }
     let mut command = Command::new("unshare");
-    command.args(["--uts", "sh", "-c", r#"hostname "$0" && exec "$@""#, host]).arg(program("efc")?);
-    Ok(command)
+    command.args(["--uts", "sh", "-c", r#"hostname "$0" && exec "$@""#, host]).arg(efc);
+    command
 }
 
 /// A worker process.
@@ -104,6 +124,8 @@ pub struct Worker {
     pub http: String,
     /// The running process, or `None` after it was stopped.
     pub child: Option<Guarded>,
+    /// The `efc` for the next start.
+    pub program: PathBuf,
     host: String,
     hedges: bool,
     args: Vec<String>,
@@ -116,7 +138,7 @@ impl Worker {
     /// # Errors
     /// Fails if the worker does not become ready.
     pub fn start(&mut self) -> Result<()> {
-        let mut command = efc_on_host(&self.host)?;
+        let mut command = efc_on_host(&self.program, &self.host);
         command.arg("worker").args(&self.args).envs((!self.hedges).then_some(crate::NO_HEDGES));
         // Each run gets its own log, so that we never read an earlier run's ready line.
         let incarnation = std::fs::read_dir(&self.dir)?.count();
@@ -142,7 +164,7 @@ impl Worker {
     /// # Errors
     /// Fails if the worker does not exit cleanly.
     pub fn drain(&mut self) -> Result<()> {
-        self.stop_with(Signal::SIGTERM)
+        stop_with(&self.id, self.child.take(), Signal::SIGTERM)
     }
 
     /// Sends SIGUSR2, which makes the worker exit but stay in the ring, and starts a new process.
@@ -150,18 +172,8 @@ impl Worker {
     /// # Errors
     /// Fails if the old process does not exit cleanly or the new one does not become ready.
     pub fn replace(&mut self) -> Result<()> {
-        self.stop_with(Signal::SIGUSR2)?;
+        stop_with(&self.id, self.child.take(), Signal::SIGUSR2)?;
         self.start()
-    }
-
-    fn stop_with(&mut self, signal: Signal) -> Result<()> {
-        let Some(mut child) = self.child.take() else { bail!("{} is not running", self.id) };
-        child.signal(signal)?;
-        match child.wait_exit(Duration::from_secs(60)) {
-            Some(s) if s.success() => Ok(()),
-            Some(s) => bail!("{} exited with {s}:\n{}", self.id, child.log_tail()),
-            None => bail!("{} did not exit after {signal}:\n{}", self.id, child.log_tail()),
-        }
     }
 
     /// Returns the worker's metric `name`, summed over the series whose labels contain `with`.
@@ -285,6 +297,8 @@ pub struct Cluster {
     pub masters: Vec<Master>,
     /// The workers.
     pub workers: Vec<Worker>,
+    /// The `efc` that runs commands and new workers.
+    pub program: PathBuf,
     dir: TempDir,
     host: String,
     /// The certificates. Only a cluster that listens on an address other than `127.0.0.1` has them.
@@ -306,9 +320,22 @@ impl Cluster {
     /// # Errors
     /// Fails if a process does not become ready.
     pub fn start_at(host: &str, masters: usize, workers: &[WorkerSpec]) -> Result<Cluster> {
+        Cluster::launch(&program("efc")?, host, masters, workers)
+    }
+
+    /// Like [`Cluster::start`], but runs the program `efc`, which may be of another version.
+    ///
+    /// # Errors
+    /// Fails if a process does not become ready.
+    pub fn start_with(efc: &Path, masters: usize, workers: &[WorkerSpec]) -> Result<Cluster> {
+        Cluster::launch(efc, LOOPBACK, masters, workers)
+    }
+
+    fn launch(efc: &Path, host: &str, masters: usize, workers: &[WorkerSpec]) -> Result<Cluster> {
         let dir = scratch("cluster")?;
         let pki = if host == LOOPBACK { None } else { Some(Pki::new(dir.path())?) };
-        let mut c = Cluster { masters: Vec::new(), workers: Vec::new(), dir, host: host.to_string(), pki };
+        let mut c =
+            Cluster { masters: Vec::new(), workers: Vec::new(), program: efc.into(), dir, host: host.to_string(), pki };
         let ports: Vec<[Port; 2]> = (0..masters).map(|_| Port::lease_many()).collect::<Result<_>>()?;
         let addr = |p: &Port| format!("{host}:{}", p.number());
         let peers: Vec<String> = ports.iter().enumerate().map(|(i, p)| format!("{}={}", i + 1, addr(&p[0]))).collect();
@@ -331,7 +358,16 @@ impl Cluster {
             args.extend(c.certificate("master"));
             args.extend(c.pki.iter().map(|pki| format!("--authority={}", pki.of("authority"))));
             let dir = c.dir.path().to_path_buf();
-            c.masters.push(Master { node, addr: addr(&p[0]), http: addr(&p[1]), child: None, args, dir, _ports: p });
+            c.masters.push(Master {
+                node,
+                addr: addr(&p[0]),
+                http: addr(&p[1]),
+                child: None,
+                args,
+                program: efc.into(),
+                dir,
+                _ports: p,
+            });
         }
         c.start_masters()?;
         for spec in workers {
@@ -380,6 +416,7 @@ impl Cluster {
             addr: String::new(),
             http: String::new(),
             child: None,
+            program: self.program.clone(),
             host: spec.host.clone(),
             hedges: spec.hedges,
             args,
@@ -411,7 +448,7 @@ impl Cluster {
     /// # Errors
     /// Fails with the command's output if the command fails.
     pub fn efc(&self, args: &[&str]) -> Result<Value> {
-        let mut command = Command::new(program("efc")?);
+        let mut command = Command::new(&self.program);
         command.args(args).args(["--master", &self.master_addrs(), "--json"]).args(self.certificate("admin"));
         let out = command.output()?;
         if !out.status.success() {

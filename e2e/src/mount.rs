@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
@@ -50,7 +50,15 @@ impl Mount {
     /// # Errors
     /// See [`Mount::start`].
     pub fn start_on(host: &str, source: &str, options: &[&str], env: &[(&str, &str)]) -> Result<Mount> {
-        Mount::start_by(crate::cluster::efc_on_host(host)?, source, options, env)
+        Mount::start_with(&program("efc")?, host, source, options, env)
+    }
+
+    /// Like [`Mount::start_on`], but runs the program `efc`, which may be of another version.
+    ///
+    /// # Errors
+    /// See [`Mount::start`].
+    pub fn start_with(efc: &Path, host: &str, source: &str, options: &[&str], env: &[(&str, &str)]) -> Result<Mount> {
+        Mount::start_by(crate::cluster::efc_on_host(efc, host), source, options, env)
     }
 
     fn start_by(mut command: Command, source: &str, options: &[&str], env: &[(&str, &str)]) -> Result<Mount> {

@@ -16,6 +16,7 @@ use efc_common::{Error, Kind, Result};
 use efc_vfs::Dirty;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -62,7 +63,6 @@ pub enum Request {
         path: String,
         /// Whether a mount of the latest snapshot moves to a newer one. If not, the reply names any
         /// newer snapshot or commit.
-        #[serde(default)]
         advances: bool,
     },
     /// Lists the files with changes that the origin does not have yet.
@@ -70,7 +70,6 @@ pub enum Request {
         /// A file whose changes should be discarded, relative to the mount's root.
         discard: Option<String>,
         /// The UIDs of pods that have ended. The mount flushes the open files that they changed.
-        #[serde(default)]
         ended: Vec<String>,
     },
     /// Waits until the files that have been closed are at the origin.
@@ -101,25 +100,13 @@ pub enum Request {
     Warm {
         /// Files or directories, relative to the mount's root. Directories are loaded recursively.
         paths: Vec<String>,
-        /// How many workers should hold each block.
+        /// The ranges to load of each path, in the order of `paths`. Without them, files are loaded
+        /// whole.
         #[serde(default)]
-        replicas: u32,
-    },
-    /// Like `Warm`, for some ranges of each file.
-    WarmRanges {
-        /// Each path with its ranges in bytes.
-        paths: Vec<(String, Vec<std::ops::Range<u64>>)>,
-        /// How many workers should hold each block.
-        replicas: u32,
-    },
-    /// Like `Warm`, for only the ranges in a trace. It is a request of its own, because an older
-    /// process would ignore a new field and load everything.
-    WarmTrace {
-        /// The name of the trace.
-        trace: String,
-        /// The files or directories to which the trace is limited.
-        paths: Vec<String>,
-        /// How many workers should hold each block.
+        ranges: Vec<Vec<Range<u64>>>,
+        /// The name of a trace. Only what it has recorded below `paths` is loaded.
+        trace: Option<String>,
+        /// How many workers should hold each block. A script may leave this out.
         #[serde(default)]
         replicas: u32,
     },
@@ -134,13 +121,8 @@ impl Request {
             Request::Refresh { path, advances } => Request::Refresh { path: join(&path), advances },
             Request::Why { path } => Request::Why { path: join(&path) },
             Request::Dirty { discard, ended } => Request::Dirty { discard: discard.as_ref().map(join), ended },
-            Request::Warm { paths, replicas } => Request::Warm { paths: paths.iter().map(join).collect(), replicas },
-            Request::WarmRanges { paths, replicas } => {
-                let paths = paths.into_iter().map(|(path, ranges)| (join(&path), ranges)).collect();
-                Request::WarmRanges { paths, replicas }
-            }
-            Request::WarmTrace { trace, paths, replicas } => {
-                Request::WarmTrace { trace, paths: paths.iter().map(join).collect(), replicas }
+            Request::Warm { paths, ranges, trace, replicas } => {
+                Request::Warm { paths: paths.iter().map(join).collect(), ranges, trace, replicas }
             }
             other => other,
         }
@@ -149,7 +131,6 @@ impl Request {
 
 /// The reply to [`Request::Dirty`].
 #[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct DirtyReply {
     /// The dirty files.
     pub files: Vec<Dirty>,
@@ -327,6 +308,20 @@ pub fn is_mount(path: &Path) -> bool {
     socket_path(path).exists() || find_shared_mount(path).is_some()
 }
 
+/// Returns whether this process may use the control socket of `mountpoint`. If not, it can still
+/// send [`crate::questions`].
+pub fn may_control(mountpoint: &Path) -> bool {
+    let mount = find_shared_mount(mountpoint).map_or_else(|| mountpoint.into(), |(shared, _)| shared);
+    rustix::fs::access(socket_path(&mount), rustix::fs::Access::WRITE_OK).is_ok()
+}
+
+/// Returns the shared mount behind a `subpath=` mount, if that serves other mounts too.
+pub(crate) fn shared_with_others(mountpoint: &Path) -> Option<PathBuf> {
+    let (shared, _) = find_shared_mount(mountpoint)?;
+    let places = Mount::existing(mountpoint).ok()?.mountpoints().ok()?;
+    places.iter().any(|(place, _)| place != mountpoint && *place != shared).then_some(shared)
+}
+
 /// Resolves a `subpath=` mount, which is a bind mount of one directory of a shared mount. Returns
 /// the shared mountpoint and that directory, or `None` for any other kind of mount.
 fn find_shared_mount(mountpoint: &Path) -> Option<(PathBuf, PathBuf)> {
@@ -341,8 +336,7 @@ fn find_shared_mount(mountpoint: &Path) -> Option<(PathBuf, PathBuf)> {
 }
 
 /// A running mount, as described by its reply to [`Request::Status`].
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Deserialize)]
 pub struct RunningMount {
     /// The mountpoint.
     pub mountpoint: PathBuf,
@@ -356,7 +350,9 @@ pub struct RunningMount {
     pub options: Vec<String>,
     /// The addresses of the masters, which may be embedded.
     pub masters: Vec<String>,
-    /// The URLs of the sources that it reaches over NFSv4.
+    /// The URLs of the sources that it reaches over NFSv4. A mount of version 1.0 sends none, and
+    /// must be found to be upgraded.
+    #[serde(default)]
     pub nfs4: Vec<String>,
     /// See [`efc_source::review`].
     pub doubts: Vec<String>,
@@ -408,6 +404,12 @@ pub async fn send_request(mountpoint: &Path, request: &Request, each: impl FnMut
             return e;
         }
         let shown = mountpoint.display();
+        if !rustix::process::geteuid().is_root() && Mount::existing(mountpoint).is_ok() && !may_control(mountpoint) {
+            let text = format!(
+                "only the user who has mounted {shown} may do that; others can run why, stats, cache stat and warmup"
+            );
+            return Error::new(Kind::PermissionDenied, text);
+        }
         match mountpoint.ancestors().skip(1).find(|above| socket_path(above).exists()) {
             Some(top) => Error::new(Kind::NotFound, format!("{shown} is not a mountpoint; name {}", top.display())),
             None => Error::new(Kind::NotFound, format!("no EFC process serves {shown}")).caused_by(e),

@@ -22,6 +22,7 @@ use efc_client::peers::Replicas;
 use efc_common::error::Context as _;
 use efc_common::metrics::{PrometheusHandle, counter, gauge};
 use efc_common::task::TaskGroup;
+use efc_common::units::{now_us, show_micros};
 use efc_common::{Error, Kind, Result};
 use efc_source::program;
 use efc_trust::Trust;
@@ -107,8 +108,8 @@ impl ControlHandler {
         self.exposition.render()
     }
 
-    /// Collects the statistics of the mount and its workers.
-    pub async fn stats(&self) -> Stats {
+    /// Collects the statistics of the mount itself.
+    pub(crate) fn own_stats(&self) -> Stats {
         let (inodes, budget) = self.sums();
         let mut stats = Stats {
             mountpoint: self.mountpoint.display().to_string(),
@@ -124,6 +125,12 @@ impl ControlHandler {
             (stats.takeovers, stats.last_takeover) = supervisor.takeovers();
         }
         stats.absorb(&self.metrics());
+        stats
+    }
+
+    /// Collects the statistics of the mount and its workers.
+    pub async fn stats(&self) -> Stats {
+        let mut stats = self.own_stats();
         // All sources have the same workers.
         if let Some((_, source)) = self.sources.all().first() {
             match tokio::time::timeout(WORKERS_TIMEOUT, source.cluster.peers.cache_stat()).await {
@@ -174,14 +181,7 @@ impl ControlHandler {
 
     /// Returns the trees that a warm-up of `path` must walk.
     pub(crate) fn trees_at(&self, path: &str) -> Vec<WarmTarget> {
-        let trees = self.sources_at(path).into_iter().map(|(at, source, path)| WarmTarget {
-            names: source.vfs.source().catalog().clone(),
-            peers: source.cluster.peers.clone(),
-            root: source.vfs.root(),
-            at,
-            path,
-        });
-        trees.collect()
+        self.sources_at(path).into_iter().map(|(at, source, path)| source.tree(at, path)).collect()
     }
 
     /// Warms up `paths` while sending progress to `out`, and returns the final reply.
@@ -221,6 +221,14 @@ impl ControlHandler {
         let all = tokio::time::timeout(crate::shared::VERSION_TIMEOUT, all).await.map_err(late)??;
         let newer = Vec::from_iter(all.into_iter().flatten());
         Ok((!newer.is_empty()).then(|| newer.join(" ")))
+    }
+
+    /// Returns the latest lines of the mount's processes, and how the earlier ones have ended.
+    fn log(&self) -> String {
+        let events = self.supervisor.as_ref().map(|held| held.events()).unwrap_or_default();
+        let ago = |at: u64| show_micros(now_us().saturating_sub(at.saturating_mul(1_000_000)));
+        let ends = events.iter().map(|event| format!("{} ago, {}: {}\n", ago(event.at), event.what, event.text));
+        efc_common::log::tail() + &ends.collect::<String>()
     }
 
     /// Returns `URL@NAME` and the digest, if the mount shows a snapshot.
@@ -309,18 +317,15 @@ impl ControlHandler {
     /// Returns the last reply to `request`. Earlier ones go to `out`.
     async fn answer(&self, request: Request, out: &mpsc::Sender<Value>) -> Result<Value> {
         Ok(match request {
-            Request::Warm { paths, replicas } => self.warm(Walk::of(None, Replicas(replicas)), &paths, out).await,
-            Request::WarmRanges { paths, replicas } => {
-                let mut walk = Walk::of(None, Replicas(replicas));
-                for (path, ranges) in &paths {
+            Request::Warm { paths, ranges, trace, replicas } => {
+                let trace = trace.map(|name| name.parse()).transpose()?;
+                let mut walk = Walk::of(trace, Replicas(replicas));
+                for (path, ranges) in paths.iter().zip(&ranges) {
                     walk.ranges.extend(self.trees_at(path).iter().map(|tree| (tree.shown(), ranges.clone())));
                 }
-                self.warm(walk, &Vec::from_iter(paths.into_iter().map(|(path, _)| path)), out).await
+                self.warm(walk, &paths, out).await
             }
-            Request::WarmTrace { trace, paths, replicas } => {
-                self.warm(Walk::of(Some(trace.parse()?), Replicas(replicas)), &paths, out).await
-            }
-            Request::Logs => json!(efc_common::log::tail()),
+            Request::Logs => json!(self.log()),
             Request::Bundle => json!(format!("{:#}", self.bundle().await)),
             Request::Why { path } => json!(self.explain(&path).await),
             Request::Refresh { path, advances } => {

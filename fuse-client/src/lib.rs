@@ -25,6 +25,7 @@ pub mod kernel;
 pub mod launch;
 mod multi_source;
 pub mod process;
+pub mod questions;
 pub mod shared;
 mod source;
 pub mod stats;

@@ -18,6 +18,7 @@ use crate::kernel::{
     adopt, serve,
 };
 use crate::multi_source::{MultiSourceFs, Sources};
+use crate::questions::HelpDesk;
 use crate::shared::SharedMountDir;
 use crate::source::{MountContext, Source};
 use crate::supervisor::channel::Item;
@@ -212,6 +213,7 @@ impl MountStartup<'_> {
         &self,
         tree: OpenedLayout,
         cluster: &Arc<MountCluster>,
+        desk: &Arc<HelpDesk>,
         inherited: &mut Option<InheritedState>,
     ) -> Result<Sources> {
         let MountStartup { spec, consistency, supervisor, .. } = *self;
@@ -222,7 +224,9 @@ impl MountStartup<'_> {
         });
         let duplicates = duplicates.transpose()?;
         let supervisor = supervisor.cloned();
-        let mount = MountContext { spec: spec.clone(), consistency, cluster: cluster.clone(), supervisor, duplicates };
+        let desk = desk.clone();
+        let mount =
+            MountContext { spec: spec.clone(), consistency, cluster: cluster.clone(), supervisor, duplicates, desk };
         Ok(match tree {
             Either::Right(entries) => {
                 let inherited =
@@ -315,6 +319,7 @@ impl MountProcess {
         let begun = Instant::now();
         if let Some(link) = &supervisor {
             link.expose();
+            log::share_tail(link.inherit_or_create(MountFile::LogTail, log::create_tail_file)?)?;
         }
         let tasks = TaskGroup::new();
         let source_watcher = TaskGroup::new();
@@ -343,7 +348,8 @@ impl MountProcess {
             MountCluster::start(options, &spec.mountpoint, &spec.log.log_level, successor_store, orphaned, known)
                 .await?,
         );
-        let sources = startup.start_sources(tree, &cluster, &mut inherited).await?;
+        let desk = Arc::new(HelpDesk::new(&tasks));
+        let sources = startup.start_sources(tree, &cluster, &desk, &mut inherited).await?;
         let (session, mount) = startup.start_session(&sources, inherited)?;
         for (_, source) in sources.all() {
             source.vfs.begin();
@@ -368,6 +374,7 @@ impl MountProcess {
             has_leases,
             ended: watch::Sender::default(),
         });
+        desk.open(&control_handler);
         let is_attached = is_sidecar || mount.is_mounted()?;
         // A pod's own sidecar flushes before the pod ends.
         let is_hosts = !is_sidecar || SharedMountDir::from_mountpoint(&spec.mountpoint).is_some();

@@ -4,8 +4,10 @@
 
 use crate::fuse::{FuseFs, ImageFs, KernelCache, SourceKeeper, report_resent};
 use crate::kernel::{DuplicateRequestCache, NodeSpace};
+use crate::questions::HelpDesk;
 use crate::shared::visible_path;
 use crate::supervisor::SupervisorLink;
+use efc_catalog::warm::WarmTarget;
 use efc_common::Result;
 use efc_common::policy::Consistency;
 use efc_source::cluster::MountCluster;
@@ -24,6 +26,7 @@ pub(crate) struct MountContext {
     pub(crate) supervisor: Option<Arc<SupervisorLink>>,
     /// The duplicate request cache of the FUSE connection, if failover is enabled.
     pub(crate) duplicates: Option<Arc<DuplicateRequestCache>>,
+    pub(crate) desk: Arc<HelpDesk>,
 }
 
 /// A source that answers the kernel.
@@ -39,6 +42,14 @@ impl Deref for Source {
 
     fn deref(&self) -> &RunningSource {
         &self.running
+    }
+}
+
+impl Source {
+    /// Returns the tree at `path` in this source, which is shown `at` a path of its own.
+    pub(crate) fn tree(&self, at: String, path: String) -> WarmTarget {
+        let names = self.vfs.source().catalog().clone();
+        WarmTarget { names, peers: self.cluster.peers.clone(), root: self.vfs.root(), at, path }
     }
 }
 
@@ -58,7 +69,7 @@ impl MountContext {
         source_count: u64,
         saved: Option<InheritedSource>,
     ) -> Result<Source> {
-        let MountContext { spec, consistency, cluster, supervisor, duplicates } = self;
+        let MountContext { spec, consistency, cluster, supervisor, duplicates, desk } = self;
         let inherited = saved.unwrap_or_default();
         let kernel = Arc::new(KernelCache::new(space, mountpoint.into()));
         let is_successor = inherited.nodes.is_some();
@@ -79,6 +90,7 @@ impl MountContext {
         let viewed = if spec.options.erofs { running.snapshot.as_ref() } else { None };
         let image = viewed.map(|snapshot| Image::new(vfs.clone(), snapshot.backend.index())).transpose();
         let image = image.inspect_err(|_| running.tasks.cancel())?.map(|image| Arc::new(ImageFs(image)));
-        Ok(Source { running, fs: Arc::new(FuseFs { is_alone, vfs, kernel, duplicates: duplicates.clone() }), image })
+        let fs = Arc::new(FuseFs { is_alone, vfs, kernel, duplicates: duplicates.clone(), desk: desk.clone() });
+        Ok(Source { running, fs, image })
     }
 }

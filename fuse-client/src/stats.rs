@@ -81,10 +81,8 @@ pub struct Stats {
     /// Bytes that the kernel requested with READ. This excludes hits in the kernel's page cache.
     pub fuse_read_bytes: u64,
     /// The part of `fuse_read_bytes` that went straight from a local worker's memory to the kernel.
-    #[serde(default)]
     pub fuse_spliced_bytes: u64,
     /// The READs from a local worker that needed no request.
-    #[serde(default)]
     pub fuse_direct_reads: u64,
     /// The number of inodes that the kernel may reference.
     pub inodes: u64,
@@ -98,7 +96,6 @@ pub struct Stats {
     /// Requests this process itself sent to the origin, by kind.
     pub origin_requests: BTreeMap<String, u64>,
     /// The directories whose listings were prefetched (`fetched`), and then entered (`used`).
-    #[serde(default)]
     pub listings_ahead: BTreeMap<String, u64>,
     /// How many times the mount process has been replaced.
     pub takeovers: u64,

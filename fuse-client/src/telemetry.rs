@@ -4,6 +4,7 @@
 //! `threads` attributes them to workloads with the help of [`pods`].
 
 pub(crate) mod calls;
+pub(crate) mod causes;
 pub(crate) mod diagnose;
 pub mod pods;
 pub(crate) mod threads;

@@ -34,7 +34,6 @@ pub struct MountContract {
     /// Whether the mount needs the masters (`consistency=strict`).
     pub strict: bool,
     /// The options `snapshot`, `index` and `erofs`.
-    #[serde(default)]
     pub snapshot: (Option<String>, Option<String>, bool),
 }
 
@@ -68,7 +67,6 @@ pub struct Preflight {
     pub agreed: MountContract,
     /// Whether it would take leases. A read-only mount can begin that, but the kernel would go on
     /// sending the locks of one that stops.
-    #[serde(default)]
     pub has_leases: bool,
 }
 

@@ -2,7 +2,8 @@
 
 use crate::buckets::Gateway;
 use async_trait::async_trait;
-use efc_catalog::warm::{WarmTarget, part_of, run_job};
+use efc_catalog::job::run_job;
+use efc_catalog::warm::{WarmTarget, part_of};
 use efc_client::agent::Subject;
 use efc_client::master::MasterClient;
 use efc_client::peers::host_name;

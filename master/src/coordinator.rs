@@ -84,6 +84,12 @@ impl Heartbeats {
         t.workers.get(id).filter(|b| b.incarnation == incarnation).map(|b| (b.at.elapsed(), b.load))
     }
 
+    /// Returns the sum of the workers' `WorkerLoad.removals`.
+    pub(crate) fn removals(&self) -> u64 {
+        let tables = self.tables.lock();
+        tables.workers.values().filter_map(|beat| beat.load).fold(0, |sum, load| sum.wrapping_add(load.removals))
+    }
+
     /// Returns the time since the last heartbeat of this session incarnation.
     pub(crate) fn of_session(&self, id: SessionId, incarnation: Incarnation) -> Option<Duration> {
         let t = self.tables.lock();

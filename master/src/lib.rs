@@ -10,7 +10,8 @@
 //! - [`lease`] decides which mounts may cache or change which files.
 //! - `lock` tracks advisory locks, and `allowances` divides volume quotas among mounts.
 //! - `service` implements the gRPC API, and `roles` decides who may call it.
-//! - [`telemetry`] collects usage reports and stores their history.
+//! - [`telemetry`] collects usage reports and stores their history. It also has pins and warm-ups
+//!   loaded, and raises the alerts.
 //! - `http` serves the metrics and the [`dashboard`].
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -32,7 +33,7 @@ mod status;
 pub mod telemetry;
 
 use cli::MasterArgs;
-use coordinator::{Grace, Heartbeats};
+use coordinator::Grace;
 use dashboard::Dashboard;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
@@ -190,7 +191,7 @@ impl Master {
         authority: Option<Arc<Authority>>,
         failed: mpsc::Sender<Error>,
     ) {
-        let heartbeats = Arc::new(Heartbeats::default());
+        let heartbeats = dashboard.telemetry.heartbeats.clone();
         let lease_server = Arc::new(LeaseServer::new(args.lease));
         let node = &self.node;
         let tasks = &self.tasks;
@@ -198,14 +199,8 @@ impl Master {
         let leases =
             service::LeaseService::service(node.clone(), lease_server.clone(), heartbeats.clone(), tasks.clone());
         let grace = Grace { worker: args.worker_expire, session: args.session_expire };
-        let cluster = service::MasterService::service(
-            dashboard.clone(),
-            heartbeats.clone(),
-            lease_server.clone(),
-            grace,
-            authority,
-            tasks.clone(),
-        );
+        let cluster =
+            service::MasterService::service(dashboard.clone(), lease_server.clone(), grace, authority, tasks.clone());
         let server = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE))
             .max_concurrent_streams(Some(STREAMS_MAX))

@@ -94,10 +94,20 @@ pub const RULES: &[Rule] = rules! {
     "Cluster/LeaveWorker",    &[Admin, Worker], |r: WorkerRef| departure(r);
     "Cluster/UndrainWorker",  MANAGE;
     "Cluster/CreateDataset",  MANAGE;
+    "Cluster/ChangeDataset",  MANAGE;
+    "Cluster/WatchDataset",   MOUNT, |r: DatasetRevision| [Dataset(r.name)];
     "Cluster/DeleteDataset",  MANAGE;
+    // Clients may pin and warm at the workers anyway. The lists have the names of files.
+    "Cluster/AddPin",         &[Admin, Client];
+    "Cluster/RemovePins",     &[Admin, Client];
+    "Cluster/ListPins",       &[Admin, Client];
+    "Cluster/StartJob",       &[Admin, Client];
+    "Cluster/ListJobs",       &[Admin, Client];
+    "Cluster/ListAlerts",     INSPECT;
     "Cluster/RecordMirrorRun", MANAGE;
     "Cluster/CreateSnapshot", MANAGE;
-    "Cluster/ListSnapshots",  &[Admin, ReadOnly, Client, Tenant], |r: Snapshot| [Dataset(r.dataset)];
+    // Workers load the snapshots that are pinned.
+    "Cluster/ListSnapshots",  &[Admin, ReadOnly, Client, Tenant, Worker], |r: Snapshot| [Dataset(r.dataset)];
     "Cluster/DeleteSnapshot", MANAGE;
     "Cluster/SetShare",       MANAGE;
     "Cluster/DeleteShare",    MANAGE;
@@ -138,8 +148,12 @@ pub const RULES: &[Rule] = rules! {
     "Raft/Hello",             &[Master];
     "Raft/Append",            &[Master];
     "Raft/Vote",              &[Master];
+    "Raft/PreVote",           &[Master];
     "Raft/Snapshot",          &[Master];
 };
+
+/// What a refusal calls an RPC without a row.
+pub(crate) const UNKNOWN_CALL: &str = "an unknown call";
 
 /// The RPCs that a join token may call, to find a master and to get a certificate.
 const TOKEN_MAY_CALL: [&str; 2] = ["Cluster/Status", "Cluster/Certify"];

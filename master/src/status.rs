@@ -1,7 +1,8 @@
-//! The status of a master, which its gRPC service, HTTP server and dashboard all report.
+//! The status of a master and of a worker, which the gRPC service and the dashboard both report.
 
 use crate::raft::RaftNode;
-use efc_proto::control::StatusReply;
+use crate::state::WorkerRecord;
+use efc_proto::control::{StatusReply, WorkerInfo, WorkerState};
 
 /// Returns the status of this master and its group.
 pub(crate) fn status_reply(node: &RaftNode) -> StatusReply {
@@ -24,8 +25,28 @@ pub(crate) fn status_reply(node: &RaftNode) -> StatusReply {
         datasets: s.datasets().len() as u64,
         sessions: s.sessions().len() as u64,
         version: env!("CARGO_PKG_VERSION").into(),
-        knows_mirror_runs: true,
         certificates_end: 0,
         is_disk_stuck: node.is_disk_stuck(),
     })
+}
+
+/// Converts a worker to its wire format, without what only the leader knows.
+pub(crate) fn worker_info(w: &WorkerRecord) -> WorkerInfo {
+    let state = match (w.gone, w.is_draining()) {
+        (true, _) => WorkerState::WorkerGone,
+        (false, true) => WorkerState::WorkerDraining,
+        (false, false) => WorkerState::WorkerLive,
+    };
+    WorkerInfo {
+        id: w.id.0.clone(),
+        incarnation: w.incarnation.0,
+        addr: w.addr.clone(),
+        unix: w.unix.clone(),
+        host: w.host.clone(),
+        zone: w.zone.clone(),
+        capacity_bytes: w.capacity_bytes,
+        metrics_addr: w.metrics_addr.clone(),
+        state: state.into(),
+        ..WorkerInfo::default()
+    }
 }

@@ -5,7 +5,7 @@ use crate::{control, data};
 use bytes::Bytes;
 use efc_common::amount::{Amount, IoLimits};
 use efc_common::node::{Attr, Entry, FileKind, LOCATOR_BYTES_MAX, Node, Time, VERSION_BYTES_MAX};
-use efc_common::policy::CachePolicy;
+use efc_common::policy::{CachePolicy, PinMark};
 use efc_common::user::{Actor, GROUPS_MAX, User};
 use efc_common::{Error, Kind, Result};
 
@@ -27,7 +27,19 @@ pub(crate) fn required<T>(part: Option<T>, what: &'static str) -> Result<T> {
 pub fn cache_policy(dataset: &control::Dataset) -> CachePolicy {
     let p = dataset.cache.unwrap_or_default();
     let ttl = (p.ttl_seconds > 0).then(|| std::time::Duration::from_secs(p.ttl_seconds));
-    CachePolicy { ttl, pin: p.pin, dataset: dataset.id }
+    CachePolicy { ttl, pin: p.pin, dataset: dataset.id, revision: dataset.revision }
+}
+
+impl From<PinMark> for data::PinMark {
+    fn from(mark: PinMark) -> data::PinMark {
+        data::PinMark { tag: mark.tag.into(), round: mark.round.into() }
+    }
+}
+
+impl From<data::PinMark> for PinMark {
+    fn from(wire: data::PinMark) -> PinMark {
+        PinMark { tag: wire.tag as u16, round: wire.round as u16 }
+    }
 }
 
 /// Decodes an amount of bytes and files. A missing message means zero.

@@ -28,7 +28,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The protocol version, which must match on both sides. Increase it for any change that an older
 /// peer would misinterpret.
-pub const PROTOCOL_VERSION: u32 = 1;
+pub const PROTOCOL_VERSION: u32 = 2;
 /// The size of a frame header.
 pub const HEADER_BYTES: usize = 32;
 /// The maximum size of an encoded message. It fits a `ReadMany` with [`ITEMS_MAX`] items and the
@@ -36,7 +36,7 @@ pub const HEADER_BYTES: usize = 32;
 pub const META_BYTES_MAX: u32 = 1 << 20;
 /// The maximum size of a payload, which is one block.
 pub const BULK_BYTES_MAX: u32 = efc_common::block::BLOCK_BYTES;
-/// The maximum number of items in a `ReadMany`.
+/// The maximum number of items in a `ReadMany` or a `Prefetch`.
 pub const ITEMS_MAX: usize = 128;
 
 const MAGIC: [u8; 4] = *b"EFC1";
@@ -83,7 +83,7 @@ messages! {
     9 Manage: "Evicts, pins, unpins or counts one file's cached segments.";
     10 Managed: "The reply to `Manage`.";
     11 CacheStat: "Requests the worker's cache statistics.";
-    12 CacheStats: "The reply to `CacheStat`, `EvictAll` and `Resize`.";
+    12 CacheStats: "The reply to `CacheStat`, `EvictAll`, `Release` and `Resize`.";
     13 EvictAll: "Evicts all unpinned data.";
     14 Fail: "The request, or one item of it, failed.";
     15 Touched: "Reports the client's reads from shared memory. It has no reply.";
@@ -95,6 +95,9 @@ messages! {
     21 Scan: "Requests one page of a listing from the origin.";
     22 Transfer: "Copies a file from one origin to another.";
     23 Consent: "Asks or tells whether the store has let an identity read a directory.";
+    24 Prefetch: "Names data that will probably be read soon.";
+    25 Tally: "Adds to the count of what all clients have read of some data.";
+    26 Release: "Unpins the data that a pin no longer covers.";
 }
 
 /// A complete frame, including its payload.
@@ -336,13 +339,7 @@ mod tests {
     fn message() -> impl Strategy<Value = Message> {
         prop_oneof![
             read().prop_map(Message::from),
-            proptest::collection::vec(read(), 0..5).prop_map(|items| data::ReadMany {
-                prefetch: items.clone(),
-                locate: items.clone(),
-                tally: None,
-                items
-            }
-            .into()),
+            proptest::collection::vec(read(), 0..5).prop_map(|items| data::ReadMany { items }.into()),
             (any::<u32>(), any::<u64>(), proptest::collection::vec(any::<u32>(), 0..16), any::<bool>()).prop_map(
                 |(item, offset, sums, last)| {
                     let places = vec![data::Location {
@@ -384,6 +381,7 @@ mod tests {
     fn read() -> impl Strategy<Value = data::Read> {
         (any::<u32>(), bytes(40), bytes(40), any::<u64>(), any::<u64>(), any::<u32>(), any::<bool>()).prop_map(
             |(slot, locator, version, size, offset, length, fill_only)| data::Read {
+                pin: None,
                 user: None,
                 slot,
                 locator,
@@ -394,8 +392,6 @@ mod tests {
                 fill_only,
                 cached_only: false,
                 by_location: fill_only,
-                knows_appended: fill_only,
-                needs_memory: fill_only,
                 via: fill_only.into(),
                 place: None,
             },

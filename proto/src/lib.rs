@@ -22,6 +22,13 @@ pub mod kubelet {
 /// Generated data-plane messages (`efc/data.proto`).
 pub mod data {
     include!("generated/efc.data.rs");
+
+    impl Via {
+        /// Returns whether the request goes to another worker than an owner.
+        pub fn is_copy(self) -> bool {
+            matches!(self, Via::Copy | Via::CopyIfRepeated | Via::CopyIfRoom)
+        }
+    }
 }
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated code")]
 /// Generated types for the pages of a snapshot's index (`efc/index.proto`).
@@ -46,6 +53,7 @@ pub mod lease;
 pub mod lock;
 mod mirror;
 pub mod owner;
+mod progress;
 #[cfg(test)]
 mod samples;
 pub mod shared;

@@ -1,4 +1,5 @@
-//! Tests that the wire is still that of version 1.0, and fuzzes its decoders.
+//! Tests that stored messages and the control plane are still those of version 1.0, and fuzzes the
+//! decoders.
 
 use crate::convert::{actor_from_wire, entry_from_wire};
 use crate::frame::{self, BULK_BYTES_MAX, HEADER_BYTES, META_BYTES_MAX, Message};
@@ -39,13 +40,30 @@ fn declarations() -> BTreeSet<String> {
     all
 }
 
+/// Returns whether `all` reserves the number of the field in `declaration`.
+fn is_reserved(declaration: &str, all: &BTreeSet<String>) -> bool {
+    let Some((scope, field)) = declaration.split_once(": ") else { return false };
+    let Some((_, number)) = field.split_once(" = ") else { return false };
+    let prefix = format!("{scope}: reserved ");
+    all.iter().filter_map(|line| line.strip_prefix(&prefix)).any(|numbers| numbers.split(", ").any(|n| n == number))
+}
+
+/// Returns whether only peers with one [`frame::PROTOCOL_VERSION`] exchange a declared field.
+fn is_versioned(declaration: &str) -> bool {
+    let lasting = ["Hello:", "Fail:", "Node:", "Entry:", "User:", "Replica:", "Attach:"];
+    declaration.strip_prefix("data.").is_some_and(|rest| !lasting.iter().any(|name| rest.starts_with(name)))
+}
+
+/// Stored data and the peers of an upgrade would misread a number that is used again.
 #[test]
-fn every_field_and_call_of_version_1_0_remains() {
+fn every_field_and_call_of_version_1_0_remains_or_is_reserved() {
     let now = declarations();
     let then = sample("protobuf.txt", || now.iter().flat_map(|line| [line, "\n"]).collect::<String>().into());
     let then = String::from_utf8(then).expect("text");
     assert!(then.lines().count() > 500);
-    assert_eq!(Vec::from_iter(then.lines().filter(|line| !now.contains(*line))), [""; 0], "these have changed");
+    let lasting = then.lines().filter(|line| !is_versioned(line));
+    let changed = Vec::from_iter(lasting.filter(|line| !now.contains(*line) && !is_reserved(line, &now)));
+    assert_eq!(changed, [""; 0], "these have changed");
 }
 
 /// Returns a message of each kind that version 1.0 has.
@@ -55,8 +73,8 @@ fn messages() -> Vec<Message> {
     }
     let read = data::Read { locator: "d/f".into(), version: "v".into(), size: 9, length: 4, ..Default::default() };
     let reply = data::Data { offset: 16_384, sums: vec![1, 2], last: true, ..Default::default() };
-    let many = data::ReadMany { items: vec![read.clone(); 2], ..Default::default() };
-    let hello = data::Hello { protocol: frame::PROTOCOL_VERSION, ..Default::default() };
+    let many = data::ReadMany { items: vec![read.clone(); 2] };
+    let hello = data::Hello { protocol: 1, ..Default::default() };
     let others = empty!(Attach Attached List Listing Manage Managed CacheStat CacheStats EvictAll Fail Touched Resize
         Borrow Put Offer Replicate Scan Transfer);
     [hello.into(), read.into(), reply.into(), many.into()].into_iter().chain(others).collect()
@@ -66,6 +84,7 @@ fn framed(message: &Message) -> Vec<u8> {
     [&frame::encode_head(7, 1000, message, 4).expect("encode")[..], b"bulk"].concat()
 }
 
+/// Peers of different versions must at least understand each other's refusal.
 #[test]
 fn frames_are_those_of_version_1_0() {
     let ours = Vec::from_iter(messages().iter().flat_map(framed));

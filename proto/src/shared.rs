@@ -37,10 +37,21 @@ pub const MEMORY_DIRECTORY: u32 = 1;
 /// The most descriptors that one message can carry (`SCM_MAX_FD`).
 pub const DESCRIPTORS_MAX: usize = 253;
 
-/// Returns whether `slot` belongs in the *whole file*, a second data file that a worker may share.
-/// That file uses larger pages, and holds whole (full-size) segments in the odd-numbered slots.
+/// The number of *whole files*, further data files that a worker may share. They use larger pages,
+/// and hold the whole (full-size) segments. A file takes one write at a time, so there are several.
+pub const WHOLE_FILES: usize = 8;
+
+/// Returns whether `slot` belongs in a whole file.
 pub fn in_whole_file(slot: u64) -> bool {
     slot % 2 == 1
+}
+
+/// Returns which whole file has `slot`, and at which offset. The files take the odd slots in turn,
+/// and leave the room of one segment free before each.
+pub fn whole_place(slot: u64) -> (usize, u64) {
+    let number = slot / 2;
+    let in_file = number / WHOLE_FILES as u64;
+    (number as usize % WHOLE_FILES, (2 * in_file + 1) * u64::from(efc_common::block::SEGMENT_BYTES))
 }
 
 /// A memory mapping of a tier's seals.

@@ -20,7 +20,7 @@ const ROW_WIDTH: usize = LABELS.len() + Usage::WIDTH;
 pub struct RowFilter<'a> {
     /// The required value for each of [`LABELS`]. An empty string matches any value.
     pub exact: [&'a str; LABELS.len()],
-    /// Search text. A row matches if any label contains it, or if `NAMESPACE/POD` starts with it.
+    /// Search text, in any case. A label must contain it, or `NAMESPACE/POD` must start with it.
     pub text: &'a str,
 }
 
@@ -46,8 +46,9 @@ impl UsageTable {
     /// Returns the rows that match `filter`.
     pub fn matching(&self, filter: RowFilter<'_>) -> impl Iterator<Item = (Workload<&str>, Usage)> {
         // Many rows share the same strings, so search each string only once.
-        let has_text: Vec<bool> = self.strings.iter().map(|string| string.contains(filter.text)).collect();
-        let pod = filter.text.split_once('/');
+        let text = filter.text.to_lowercase();
+        let has_text = Vec::from_iter(self.strings.iter().map(|s| text.is_empty() || s.to_lowercase().contains(&text)));
+        let pod = text.split_once('/').map(|(namespace, pod)| (namespace.to_string(), pod.to_string()));
         self.cells.chunks_exact((self.width as usize).max(LABELS.len())).filter_map(move |row| {
             let (indexes, values) = row.split_at(LABELS.len());
             let mut labels = [""; LABELS.len()];
@@ -57,7 +58,7 @@ impl UsageTable {
             }
             let w = Workload::from_labels(labels);
             let is_match = indexes.iter().any(|index| has_text[*index as usize])
-                || pod.is_some_and(|(namespace, pod)| w.namespace == namespace && w.pod.starts_with(pod));
+                || pod.as_ref().is_some_and(|(namespace, pod)| w.namespace == namespace && w.pod.starts_with(pod));
             let mut usage = is_match.then(Usage::default)?;
             for (counter, value) in usage.counters().into_iter().zip(values) {
                 *counter = *value;

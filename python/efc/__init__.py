@@ -259,6 +259,8 @@ class _Iteration:
         # The position and the number of reads of each announced item that the job has yet to take.
         self.pending: collections.deque[tuple[int, int]] = collections.deque()
         self.pending_reads = 0
+        self.paths = 0
+        self.next_to_check = 1
 
     def follow(self, hint: _Hint, source: Iterator[Any], item: Any) -> None:
         """Notes that `source` has yielded `item`. Errors become warnings, since this is a hint."""
@@ -305,10 +307,19 @@ class _Iteration:
                 places = list(_flatten(hint.locate(item), Iterable))
             for place in places:
                 self.announcer.add(*place)
+                self.check_exists(hint, place[0])
         except Exception as error:
             hint.warn(f"the item {item!r} has caused {error!r}")
             return 0
         return len(places)
+
+    def check_exists(self, hint: _Hint, path: bytes) -> None:
+        """Checks the 1st path, the 64th, the 4,096th and so on, since each may wait for the origin."""
+        self.paths += 1
+        if self.paths == self.next_to_check and not hint.has_warned:
+            self.next_to_check *= 64
+            if not os.path.exists(path):
+                hint.warn(f"{os.path.abspath(os.fsdecode(path))} does not exist; pass `locate` to find the files")
 
 
 def _flatten(places: Any, containers: Any) -> Iterator[tuple[bytes, bytes]]:
@@ -349,10 +360,11 @@ class _Handle:
     def open(self) -> None:
         self.fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
 
-    def close(self) -> None:
+    def close(self, close_fd: Callable[[int], None] = os.close) -> None:
+        """Keeps `os.close` as a default, because the interpreter's exit may have cleared `os` by now."""
         fd, self.fd = self.fd, -1
         if fd >= 0:
-            os.close(fd)
+            close_fd(fd)
 
     __del__ = close
 

@@ -74,9 +74,15 @@ impl ConnectedSource {
         Ok(self)
     }
 
-    /// Returns a client for the workers that cache this source, under its own cache policy.
+    /// Returns a client for the workers that cache this source, under its policy and its limits.
     pub fn peers(&self, ring: Arc<RingWatch>, me: Identity, options: PeersOptions) -> Peers {
         let ResolvedSource { spec, keys, cache, .. } = self.mounted.clone();
-        Peers::new(ring, spec, keys, me, PeersOptions { cache, ..options })
+        Peers::new(
+            ring,
+            spec,
+            keys,
+            me,
+            PeersOptions { cache, throttle: Some(self.origin.throttle.clone()), ..options },
+        )
     }
 }

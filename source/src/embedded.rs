@@ -9,7 +9,8 @@
 //! The children live as long as the mount. Their standard input is a pipe, the lifeline, and they
 //! exit when its write end is closed. Both the mount process and its supervisor keep that end open.
 //! A successor (a process that takes the mount over) therefore finds the children still running,
-//! with the memory cache intact.
+//! with the memory cache intact. It replaces a worker of another protocol version, which it could
+//! never use.
 
 use crate::options::MountOptions;
 use crate::{Orphaned, SuccessorStore, program};
@@ -17,6 +18,7 @@ use efc_common::backoff::Backoff;
 use efc_common::error::Context as _;
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
+use efc_proto::frame::PROTOCOL_VERSION;
 use parking_lot::Mutex;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
@@ -90,7 +92,7 @@ pub struct Embedded {
     handles: Arc<ClusterHandles>,
     /// The sizes of the worker's cache tiers.
     pub sizes: Arc<TierSizes>,
-    /// Whether an earlier mount process started the worker, possibly with different tier sizes.
+    /// Whether the worker of an earlier mount process goes on, possibly with different tier sizes.
     pub found_worker: bool,
 }
 
@@ -100,6 +102,8 @@ struct RunningChildren {
     master: String,
     master_pid: u32,
     worker_pid: u32,
+    /// The worker's protocol version. Version 1.0 of EFC does not record it.
+    worker_protocol: Option<u32>,
 }
 
 /// The descriptors and process ids that a successor needs to adopt the cluster. The supervisor, if
@@ -259,7 +263,7 @@ impl Embedded {
             }
         };
         let master_task = TaskGroup::new();
-        master.supervise(&master_task, process);
+        master.supervise(&master_task, Supervision::Watch(process));
 
         let address = handles.running.lock().master.clone();
         let mut args: Vec<String> = vec!["--id".into(), "embedded".into(), "--master".into(), address.clone()];
@@ -272,10 +276,12 @@ impl Embedded {
         let tier_sizes = Some(sizes.clone());
         let worker = Supervised { role: "worker", args, log, handles: worker_handles, sizes: tier_sizes };
         let found = EmbeddedProcess::find("worker", before.worker_pid, dir);
-        let found_worker = found.is_some();
+        let is_usable = before.worker_protocol == Some(PROTOCOL_VERSION);
+        let found_worker = found.is_some() && is_usable;
         let process = match found {
-            Some(found) => found,
-            None => worker.spawn().await?.0,
+            Some(found) if is_usable => Supervision::Watch(found),
+            Some(found) => Supervision::Replace(found),
+            None => Supervision::Watch(worker.spawn().await?.0),
         };
         let worker_task = TaskGroup::new();
         worker.supervise(&worker_task, process);
@@ -314,6 +320,14 @@ fn lock(dir: &Path) -> Result<File> {
         std::thread::sleep(Duration::from_millis(20));
     }
     Ok(file)
+}
+
+/// What to do with a running child.
+enum Supervision {
+    /// Restart it if it exits.
+    Watch(EmbeddedProcess),
+    /// Replace it in the background, because a takeover cannot wait that long.
+    Replace(EmbeddedProcess),
 }
 
 /// Describes how to start a child that must run for as long as the mount exists.
@@ -356,7 +370,12 @@ impl Supervised {
             Ok(Ok(n)) if n > 0 => {
                 let pid = child.id().unwrap_or_default();
                 let mut running = self.handles.running.lock();
-                *(if role == MASTER { &mut running.master_pid } else { &mut running.worker_pid }) = pid;
+                if role == MASTER {
+                    running.master_pid = pid;
+                } else {
+                    running.worker_pid = pid;
+                    running.worker_protocol = Some(PROTOCOL_VERSION);
+                }
                 Ok((EmbeddedProcess::Child(child), line.trim().to_string()))
             }
             Ok(_) => {
@@ -379,25 +398,31 @@ impl Supervised {
     }
 
     /// Restarts the child whenever it exits, until `tasks` is stopped.
-    fn supervise(self, tasks: &TaskGroup, mut process: EmbeddedProcess) {
+    fn supervise(self, tasks: &TaskGroup, mut current: Supervision) {
         let group = tasks.clone();
         let role = self.role;
         tasks.spawn_graceful(async move {
             let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
             loop {
-                tokio::select! {
-                    _ = group.stopped() => return process.stop(role).await,
-                    status = process.wait() => {
-                        error!(role, status, "embedded process exited unexpectedly; restarting it");
+                match current {
+                    Supervision::Watch(mut process) => tokio::select! {
+                        _ = group.stopped() => return process.stop(role).await,
+                        status = process.wait() => {
+                            error!(role, status, "embedded process exited unexpectedly; restarting it");
+                        }
+                    },
+                    Supervision::Replace(mut process) => {
+                        info!(role, "embedded process has another protocol version; replacing it");
+                        process.stop(role).await;
                     }
                 }
-                process = loop {
+                current = loop {
                     tokio::select! {
                         _ = group.stopped() => return,
                         _ = tokio::time::sleep(backoff.pause()) => {}
                     }
                     match self.spawn().await {
-                        Ok((process, _)) => break process,
+                        Ok((process, _)) => break Supervision::Watch(process),
                         Err(e) => error!(role, error = %e, "cannot restart the embedded process"),
                     }
                 };

@@ -16,6 +16,7 @@ use efc_common::passwd::PasswdFile;
 use efc_common::policy::Consistency;
 use efc_common::source::{self, SecretRef};
 use efc_common::spelling::did_you_mean;
+use efc_common::throttle::parse_rate;
 use efc_common::units::{parse_bytes, parse_duration, show_bytes};
 use efc_common::{Error, Kind, Result};
 use efc_trust::TrustArgs;
@@ -28,6 +29,12 @@ use std::time::Duration;
 
 /// The maximum number of request threads.
 pub const THREADS_MAX: usize = 256;
+
+/// Returns the default of `threads`.
+pub fn default_threads() -> usize {
+    efc_common::host::cores().clamp(2, 16 * efc_common::host::scale() as usize)
+}
+
 /// Generic options from mount(8) and /etc/fstab, which are accepted and ignored. Some are meant for
 /// mount(8) itself, and the others select behavior that is fixed in EFC.
 const IGNORED_OPTIONS: &str = "defaults auto noauto nofail _netdev user nouser users owner group exec nosuid nodev \
@@ -346,7 +353,7 @@ impl MountOptions {
             erofs: false,
             read_timeout: Duration::from_secs(150),
             log_level: None,
-            threads: std::thread::available_parallelism().map_or(4, |n| n.get()).clamp(2, 16),
+            threads: default_threads(),
             secret: SecretRef::Env,
             workers_only: false,
             failover: true,
@@ -380,7 +387,7 @@ impl MountOptions {
         if source::OPTIONS.iter().any(|o| o.name == name) {
             let value = value.ok_or_else(|| invalid(name, "needs a value"))?;
             if source::RATES.contains(&name) {
-                parse_bytes(&value).map_err(|e| invalid(name, e.message()))?;
+                parse_rate(&value).map_err(|e| invalid(name, e.message()))?;
             }
             self.source.insert(name.into(), value);
             return Ok(());

@@ -73,6 +73,14 @@ impl Remembered {
         self.answers.lock().dataset = Some(dataset.encode_to_vec());
     }
 
+    /// Gives the supervisor a later revision of the dataset. The kernel has cached names under the
+    /// mount's consistency, so that stays.
+    pub(crate) fn keep_revision(&self, dataset: &Dataset) -> Result<()> {
+        let Some(old) = self.dataset().filter(|old| old.revision < dataset.revision) else { return Ok(()) };
+        self.set_dataset(&Dataset { consistency: old.consistency, ..dataset.clone() });
+        self.save(&self.answers.lock())
+    }
+
     pub(crate) fn snapshot(&self) -> Option<Snapshot> {
         Snapshot::decode(&self.answers.lock().snapshot.as_ref()?[..]).ok()
     }

@@ -107,7 +107,7 @@ pub async fn resolve_single(source: &str, options: &MountOptions) -> Result<Sour
 }
 
 /// Resolves a `SOURCE` argument, querying the masters or reading the list if necessary. A
-/// dataset never changes, so a `remembered` one is used without a query.
+/// `remembered` dataset is used without a query, because a running source follows its changes.
 ///
 /// # Errors
 /// Returns [`Kind::NotFound`] for an unknown dataset, or [`Kind::Invalid`] if the argument or

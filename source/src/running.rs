@@ -18,7 +18,7 @@ use efc_common::node::{Attr, Node};
 use efc_common::policy::Consistency;
 use efc_common::source::{SourceKind, SourceSpec};
 use efc_common::task::TaskGroup;
-use efc_common::{Kind, Result};
+use efc_common::{Error, Kind, Result};
 use efc_vfs::{Config, Downstream, Failover, Origin, PassthroughMode, Vfs};
 use futures::future::join_all;
 use std::path::Path;
@@ -109,6 +109,8 @@ pub struct RunningSource {
     pub kind: SourceKind,
     /// The URL of its top directory at the origin.
     pub url: String,
+    /// The source as it was started.
+    pub spec: SourceSpec,
     /// The snapshot that it shows, if any.
     pub snapshot: Option<Arc<MountedSnapshot>>,
     /// Its changeable options.
@@ -119,6 +121,8 @@ pub struct RunningSource {
     pub tasks: TaskGroup,
     /// The repository, if the source names a branch or a tag of one.
     branch: Option<DynBackend>,
+    /// The origin itself, unless only the workers may ask it.
+    origin: Option<Connected>,
 }
 
 /// Returns the top directory of the commit that `spec` names, if the workers have its listing.
@@ -176,7 +180,8 @@ impl RunningSource {
             None => None,
         };
         let spec = mounted.spec.clone();
-        let Connected { backend, tree, objects, signer, limits, .. } = origin;
+        let own_origin = (!options.workers_only).then(|| origin.clone());
+        let Connected { backend, tree, objects, signer, .. } = origin;
         if let Some(signer) = &signer {
             tracing::info!(source = url, credentials = signer.identity(), "chose the credentials");
         }
@@ -208,11 +213,16 @@ impl RunningSource {
         let members =
             efc_vfs::Cluster { peers: peers.clone(), masters: Some((cluster.master.clone(), cluster.who.clone())) };
         let vfs = Vfs::new(&config, origin, members, user.downstream, failover, &tasks).await?;
-        let targets = LiveTargets { vfs: vfs.clone(), has_staging, peers, signer, limits, sizes: user.cluster.sizes() };
-        let live = Arc::new(LiveOptions::new(user.spec, mounted.spec, mounted.keys, user.source_count, targets));
+        let targets = LiveTargets { vfs: vfs.clone(), has_staging, peers, signer, sizes: user.cluster.sizes() };
+        let spec = mounted.spec.clone();
+        let remembered = user.cluster.remembered.clone();
+        let live = Arc::new(LiveOptions::new(user.spec, mounted, user.source_count, targets, remembered));
+        let following = live.clone();
+        let master = cluster.master.clone();
+        tasks.spawn(async move { following.follow_dataset(master).await });
         let sharing = live.clone();
         tasks.spawn(async move { sharing.share_keys().await });
-        Ok(RunningSource { vfs, kind, url, snapshot, live, cluster, tasks, branch })
+        Ok(RunningSource { vfs, kind, url, spec, snapshot, live, cluster, tasks, branch, origin: own_origin })
     }
 
     /// Starts all sources of `spec` for a user that caches nothing and has no successor. Returns
@@ -274,6 +284,19 @@ impl RunningSource {
         // Every locator of a repository starts with its commit.
         let top = repository.root().await?.locator;
         Ok((top != self.vfs.root().locator).then(|| top.escape_ascii().to_string()))
+    }
+
+    /// Sends the origin one request, and returns why that fails or gets no answer `within` a time.
+    pub async fn probe_origin(&self, within: Duration) -> Option<Error> {
+        let origin = self.origin.as_ref()?;
+        let begun = std::time::Instant::now();
+        match tokio::time::timeout(within, origin.backend.root()).await {
+            Ok(answer) => answer.err(),
+            Err(_) => origin.counters.failure_since(begun).or_else(|| {
+                let silence = Error::new(Kind::Timeout, format!("no answer within {} s", within.as_secs()));
+                (!origin.throttle.is_holding_back()).then_some(silence)
+            }),
+        }
     }
 
     /// Flushes the source, ends its session and stops it.

@@ -1,4 +1,4 @@
-//! Opens snapshots. Chooses the one that a mount shows, and keeps it from being deleted meanwhile.
+//! Chooses the snapshot that a mount shows, and keeps it from being deleted meanwhile.
 //!
 //! The kernel caches a snapshot's names for ever. A successor must therefore show the same one,
 //! even if `latest` has moved on.
@@ -9,7 +9,9 @@ use crate::remembered::Remembered;
 use crate::review::require_objects;
 use crate::spec::{MountSpec, SourceArg};
 use efc_backend::connect::Connected;
-use efc_catalog::snapshot::{Checksums, Index, IndexStore, Manifest, SnapshotBackend, SnapshotBuilder};
+use efc_catalog::snapshot::{
+    Checksums, Index, IndexStore, Manifest, SnapshotBackend, SnapshotBuilder, index_store, open_index,
+};
 use efc_client::lease::SessionIdentity;
 use efc_client::master::MasterClient;
 use efc_client::peers::Peers;
@@ -27,37 +29,6 @@ use tracing::{info, warn};
 const MEMORY_SHARE: u64 = 8;
 /// The name of the snapshot that `snapshot=auto` creates.
 const FIRST: &str = "first";
-
-/// Returns the store of a source's index, which is at `location` or else in the source itself.
-async fn index_store(
-    source: &SourceSpec,
-    origin: &Connected,
-    mut location: Option<SourceSpec>,
-    workers: Option<&Peers>,
-) -> Result<Arc<IndexStore>> {
-    // Credentials that a dataset cannot hold are this process's own.
-    if let Some(same) = location.as_mut().filter(|l| l.kind == source.kind && !source.secret.is_recordable()) {
-        same.secret = source.secret.clone();
-    }
-    IndexStore::new(source, origin, location, workers).await
-}
-
-/// Opens the index of a snapshot of `source`, and caches up to `bytes` of it. It is read through
-/// `workers` if possible. `location` is for a snapshot that names none.
-///
-/// # Errors
-/// Fails if the index cannot be read.
-pub async fn open_index(
-    snapshot: &Snapshot,
-    location: Option<SourceSpec>,
-    source: &SourceSpec,
-    origin: &Connected,
-    workers: Option<&Peers>,
-    bytes: u64,
-) -> Result<Index> {
-    let (manifest, own) = Manifest::from_wire(snapshot)?;
-    Index::open(index_store(source, origin, own.or(location), workers).await?, source.clone(), manifest, bytes).await
-}
 
 /// Finds the snapshots of one source.
 struct Finder {

@@ -9,6 +9,7 @@ use crate::links::leaves_tree;
 use crate::rights::fill_in;
 use crate::side::new_directory;
 use crate::transfer::draft_prefix;
+use crate::undo::directories_above;
 use crate::{Remark, SyncAction, SyncRun, SyncSide, Transfer, attributes, is_race, may_change_unnoticed};
 use bytes::Bytes;
 use efc_backend::objects::{ATTRIBUTES_FLAG, Body, Condition, DynObjects, Metadata, marker_of};
@@ -130,7 +131,8 @@ impl SyncRun<'_> {
             Ok(dir) => Ok((Some(dir), false)),
         };
         let (there, is_new) = there.context(format!("cannot open {}", to.place().url()))?;
-        let destination = there.as_ref().and_then(|there| to.identity(there));
+        let is_live = !from.origin.backend.capabilities().is_index;
+        let destination = if is_live { there.as_ref().and_then(|there| to.identity(there)) } else { None };
         let later = Mutex::new(Later::default());
         let mut running = FuturesUnordered::new();
         let mut todo = vec![Pair {
@@ -250,8 +252,10 @@ impl SyncRun<'_> {
             let gate = self.to.gate(path, dir, to.as_ref(), UsageAfter::Like(&from.attr));
             gate.pass(objects.put(&marker, Vec::new(), &metadata, &Condition::Any)).await?;
             // The first key below the top can make each directory above it appear.
-            for end in (0..locator.len()).filter(|at| dir.is_none() && (*at == 0 || locator[at - 1] == b'/')) {
-                self.to.gate(b"", Some(&locator.slice(..end)), None, UsageAfter::Same).pass(async { Ok(()) }).await?;
+            if dir.is_none() {
+                for above in directories_above(&locator) {
+                    self.to.gate(b"", Some(&above), None, UsageAfter::Same).pass(async { Ok(()) }).await?;
+                }
             }
             Ok(())
         };

@@ -10,7 +10,7 @@ use crate::rights::is_on_fuse;
 use crate::side::new_directory;
 use crate::{SyncAction, SyncRun};
 use bytes::Bytes;
-use efc_backend::objects::{Condition, Metadata};
+use efc_backend::objects::{Condition, DynObjects, Metadata};
 use efc_backend::tree::{NewKind, NewNode};
 use efc_common::node::{Entry, FileKind, Node};
 use efc_common::own_names::is_disposable;
@@ -161,9 +161,7 @@ impl SyncRun<'_> {
     async fn remove(&self, dir: &Bytes, Entry { name, node }: &Entry) -> Result<()> {
         let removed = match (&self.to.origin.tree, &self.to.origin.objects) {
             (Some(tree), _) => tree.remove(dir, name, node.attr.kind == FileKind::Directory).await,
-            (_, Some(objects)) => {
-                objects.delete_unchanged(std::slice::from_ref(node)).await?.pop().map_or(Ok(()), |(_, e)| Err(e))
-            }
+            (_, Some(objects)) => delete_object(objects, node).await,
             _ => Ok(()),
         };
         removed.or_else(|e| if e.is(Kind::NotFound) { Ok(()) } else { Err(e) })
@@ -173,4 +171,9 @@ impl SyncRun<'_> {
         let gate = self.to.gate(path, Some(dir), Some(&entry.node), UsageAfter::Gone);
         self.act(SyncAction::Delete, path, gate.pass(self.remove(dir, entry))).await
     }
+}
+
+/// Deletes the object of `node`, unless it has changed.
+pub(crate) async fn delete_object(objects: &DynObjects, node: &Node) -> Result<()> {
+    objects.delete_unchanged(std::slice::from_ref(node)).await?.pop().map_or(Ok(()), |(_, e)| Err(e))
 }

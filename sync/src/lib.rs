@@ -8,6 +8,7 @@
 //! - `mirror` finds the versions that a mirror lacks.
 //! - `transfer` copies and verifies one file, here or on a worker. `download` reads it, and
 //!   `attributes` sets the rest, as far as `rights` allows.
+//! - `undo` brings back what a bucket with versioning once had.
 //! - `gate` takes the leases and the quota for each change to a dataset.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -23,12 +24,14 @@ mod mirror;
 mod rights;
 mod side;
 mod transfer;
+mod undo;
 
 pub use filter::PathFilter;
 pub use mirror::Versions;
 pub use side::{SyncSide, TreeAddress};
 pub use tokio_util::sync::CancellationToken;
 pub use transfer::Transfer;
+pub use undo::{check_undo, undo};
 
 use bytes::Bytes;
 use efc_common::id::ContentId;
@@ -156,13 +159,19 @@ impl<'a> SyncRun<'a> {
             return Err(Error::new(Kind::Invalid, "--delete needs a directory as the source, but this is a file"));
         }
         let overlaps = [source.contains(&destination), destination.contains(&source)];
-        if overlaps == [true; 2] || from.only.is_none() && overlaps.contains(&true) {
+        // A snapshot does not change with its source.
+        let is_live = !from.origin.backend.capabilities().is_index;
+        if is_live && (overlaps == [true; 2] || from.only.is_none() && overlaps.contains(&true)) {
             let text =
                 format!("{} and {} overlap; choose a destination beside the source", source.url(), destination.url());
             return Err(Error::new(Kind::Invalid, text));
         }
+        Ok(SyncRun::unchecked(from, to, options, observer))
+    }
+
+    fn unchecked(from: &'a SyncSide, to: &'a SyncSide, options: &'a SyncOptions, observer: &'a dyn Observer) -> Self {
         let [turns, copies] = [(); 2].map(|()| Semaphore::new(options.concurrency.max(1)));
-        Ok(SyncRun {
+        SyncRun {
             from,
             to,
             options,
@@ -175,7 +184,7 @@ impl<'a> SyncRun<'a> {
             has_warned: AtomicBool::default(),
             has_missed: AtomicBool::default(),
             uploaded: Mutex::default(),
-        })
+        }
     }
 
     fn check_stop(&self) -> Result<()> {

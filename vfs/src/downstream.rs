@@ -236,6 +236,11 @@ pub trait Downstream: Send + Sync + 'static {
         true
     }
 
+    /// Returns whether `thread` is known to wait inside a call that may create the file it opens.
+    async fn is_creating(&self, _thread: u32) -> bool {
+        false
+    }
+
     /// Returns whether `thread` is known to wait inside a call that gets an extended attribute.
     async fn is_getting_xattr(&self, _thread: u32) -> bool {
         false

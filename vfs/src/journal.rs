@@ -40,6 +40,7 @@
 //! 129  efc.state.Name                       the kernel may cache this name as absent
 //! 130  efc.state.DirtyFile.Part             the store has a part of a dirty file, or no longer
 //! 131  (none)                               the kernel was told to send no more OPEN requests
+//! 132  time u64                             the kernel may keep lent names until this time, in µs
 //! ```
 //! Integers are little-endian. An incomplete last frame is ignored, because the process died while
 //! writing it and sent no reply that depends on it.
@@ -47,12 +48,15 @@
 //! Later versions can extend the format. Readers ignore extra bytes at the end of a record and skip
 //! unknown kinds from 128 up. Any other unknown kind is an error.
 
+mod file;
+
 use bytes::Bytes;
 use efc_common::lock::{Lock, LockSet, LockState};
 use efc_common::node::Time;
 use efc_common::{Error, Kind, Result};
 use efc_proto::lock::{state_in, state_out};
 use efc_proto::state;
+use file::JournalFile;
 use parking_lot::{Mutex, RecursiveRwLock, RecursiveRwLockReadGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -64,7 +68,6 @@ const MAGIC: &[u8; 4] = b"EFCN";
 /// The format version of the journal, its records and the staging files. A program with a different
 /// format cannot take the mount over.
 pub const FORMAT: u32 = 6;
-const HEAD_BYTES: u64 = 8;
 const SNAPSHOT: u8 = 1;
 const NODE: u8 = 2;
 const SEEN: u8 = 3;
@@ -90,6 +93,7 @@ const OPTIONAL: u8 = 128;
 const ABSENT: u8 = 129;
 const PART: u8 = 130;
 const ENDED_OPENS: u8 = 131;
+const LENT: u8 = 132;
 /// A file is compacted once it exceeds both this many bytes and three times its first length.
 const LENGTH_MIN: u64 = 4 << 20;
 /// FORGET records are written once more than this many bytes are buffered, which limits how many a
@@ -109,13 +113,12 @@ pub struct Journal {
 
 impl std::fmt::Debug for Journal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Journal").field("end", &self.log.lock().end).finish_non_exhaustive()
+        f.debug_struct("Journal").field("end", &self.log.lock().file.end).finish_non_exhaustive()
     }
 }
 
 struct Log {
-    file: File,
-    end: u64,
+    file: JournalFile,
     /// The length of the file with its snapshot.
     snapshot_end: u64,
     /// Records that are not in the file yet.
@@ -131,32 +134,26 @@ struct Compaction {
 
 impl Log {
     fn create() -> Result<Log> {
-        let fd =
-            rustix::fs::memfd_create("efc-nodes", rustix::fs::MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?;
-        let file = File::from(fd);
-        file.write_all_at(&[&MAGIC[..], &FORMAT.to_le_bytes()].concat(), 0)?;
-        Ok(Log { file, end: HEAD_BYTES, snapshot_end: 0, waiting: Vec::new(), compaction: None })
+        let file = JournalFile::create(&[&MAGIC[..], &FORMAT.to_le_bytes()].concat())?;
+        Ok(Log { file, snapshot_end: 0, waiting: Vec::new(), compaction: None })
     }
 
     /// Completes a new file with `snapshot`, and passes it to `keep`.
     fn complete(mut self, snapshot: &state::Checkpoint, keep: &KeepJournalFn) -> Result<Log> {
         self.message(SNAPSHOT, snapshot);
-        // A program that does not know these must fail, but would skip them within the snapshot.
+        // Replay takes deferred changes only from records of their own.
         for change in &snapshot.deferred {
             self.message(DEFERRED, change);
         }
-        for file in &snapshot.dirty_files {
-            file.released.first_chunk().inspect(|[start, end]| self.numbers(RELEASED, &[file.number, *start, *end]));
-        }
         self.write()?;
-        self.snapshot_end = self.end;
+        self.snapshot_end = self.file.end;
         self.waiting = Vec::new();
         keep(self.file.as_fd())?;
         Ok(self)
     }
 
     fn needs_compaction(&self) -> bool {
-        self.compaction.is_some() || self.end > LENGTH_MIN.max(3 * self.snapshot_end)
+        self.compaction.is_some() || self.file.end > LENGTH_MIN.max(3 * self.snapshot_end)
     }
 
     /// Adds a record about the inode `id` to each file that needs it.
@@ -186,14 +183,8 @@ impl Log {
         if self.waiting.is_empty() {
             return Ok(());
         }
-        let length = self.waiting.len() as u32;
-        let mut frame = Vec::with_capacity(self.waiting.len() + 8);
-        frame.extend(length.to_le_bytes());
-        frame.extend_from_slice(&self.waiting);
-        frame.extend((!length).to_le_bytes());
-        self.file.write_all_at(&frame, self.end)?;
+        self.file.append(&self.waiting)?;
         self.waiting.clear();
-        self.end += frame.len() as u64;
         Ok(())
     }
 }
@@ -232,6 +223,11 @@ impl Journal {
     /// Records that the kernel may cache a name as absent.
     pub fn absent(&self, name: &state::Name) {
         self.log.lock().about(name.parent, |log| log.message(ABSENT, name));
+    }
+
+    /// Records until when the kernel may keep the names that it has been lent.
+    pub fn lent(&self, until_us: u64) {
+        self.log.lock().numbers(LENT, &[until_us]);
     }
 
     /// Records that a file was opened.
@@ -443,6 +439,7 @@ struct ReplayState {
     owner: u64,
     staging_secret: Bytes,
     has_ended_opens: bool,
+    lent_until_us: u64,
 }
 
 impl ReplayState {
@@ -453,6 +450,7 @@ impl ReplayState {
                 self.next_id = c.next_id;
                 self.format = Some(c.format);
                 self.has_ended_opens = c.has_ended_opens;
+                self.lent_until_us = c.lent_until_us;
                 self.nodes.extend(c.inodes.into_iter().map(|i| (i.id, (i.clone(), i.lookups.into()))));
                 self.handles.extend(c.handles.into_iter().map(|h| (h.fh, h)));
                 for p in c.silly_renamed {
@@ -519,6 +517,7 @@ impl ReplayState {
                 file.released.extend([take_u64(&mut content)?, take_u64(&mut content)?]);
             }
             ENDED_OPENS => self.has_ended_opens = true,
+            LENT => self.lent_until_us = self.lent_until_us.max(take_u64(&mut content)?),
             PART => {
                 let part: state::dirty_file::Part = decode(content)?;
                 self.dirty_file(part.file)?.upload.as_mut().ok_or_else(|| corrupt("unknown upload"))?.parts.push(part);
@@ -581,6 +580,7 @@ impl ReplayState {
             owner: self.owner,
             staging_secret: self.staging_secret,
             has_ended_opens: self.has_ended_opens,
+            lent_until_us: self.lent_until_us,
         })
     }
 }
@@ -656,11 +656,13 @@ mod tests {
         journal.compact(ns, || ns.empty_checkpoint()).expect("compact");
     }
 
+    /// Returns the file up to the end of its last frame.
     fn contents(kept: &Mutex<Option<File>>) -> Vec<u8> {
         let file = kept.lock();
         let file = file.as_ref().expect("journal file");
         let mut bytes = vec![0; file.metadata().expect("length").len() as usize];
         file.read_exact_at(&mut bytes, 0).expect("read");
+        bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).expect("the mark at the end") - 3);
         bytes
     }
 
@@ -849,7 +851,7 @@ mod tests {
         let c = parse(&contents(&kept)).expect("parse");
         assert_eq!(c.handles, [handle(1), handle(3)]);
         assert_eq!((c.silly_renamed.clone(), c.locks.clone()), (vec![renamed(6)], vec![locks(2, 1)]));
-        journal.log.lock().end += LENGTH_MIN;
+        journal.log.lock().file.end += LENGTH_MIN;
         journal.compact(&ns, || state::Checkpoint { inodes: Vec::new(), ..c.clone() }).expect("compact");
         assert_eq!(parse(&contents(&kept)).expect("parse"), c);
     }
@@ -868,8 +870,7 @@ mod tests {
     fn a_failed_commit_keeps_its_records() {
         let (ns, journal, kept) = journaled_namespace(InodeMode::Versions(Identity::Key));
         ns.intern(&ns.root(), &Bytes::from_static(b"d"), &dir("d/"), stamp());
-        let full = File::options().write(true).open("/dev/full").expect("open");
-        let healthy = std::mem::replace(&mut journal.log.lock().file, full);
+        let healthy = std::mem::replace(&mut journal.log.lock().file, JournalFile::full());
         journal.commit().expect_err("no space");
         journal.log.lock().file = healthy;
         journal.commit().expect("commit");

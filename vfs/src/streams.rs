@@ -8,6 +8,9 @@
 //!
 //! A large random read arrives as several requests, and looks like the start of a stream. A new
 //! stream is therefore expected to end where the file's other streams did, until it goes further.
+//! In the middle of a file it may also be a clip, which the kernel's own read-ahead makes look
+//! longer. Beyond its expected end, such a stream gets a window only as large as what its program
+//! has surely read.
 //!
 //! A stream keeps an origin busy only if its read-ahead window covers the bandwidth-delay product.
 //! The delay is the time for a whole 4 MiB block, because stores and clouds limit the speed of each
@@ -43,6 +46,12 @@ const SKIP_BYTES: u64 = SEGMENT_BYTES as u64;
 const EVIDENCE_BYTES: u64 = 512 << 10;
 /// Replaces [`EVIDENCE_BYTES`] at the start of a file, where most sequential readers begin.
 const EAGER_BYTES: u64 = 128 << 10;
+/// How much the kernel reads around a page fault, and in each step of its own read-ahead.
+pub(crate) const KERNEL_WINDOW_BYTES: u64 = 2 << 20;
+/// How far the kernel's requests can be ahead of the program.
+const KERNEL_AHEAD_BYTES: u64 = 2 * KERNEL_WINDOW_BYTES;
+/// The kernel's read-ahead sends larger requests than this once it has come [`EVIDENCE_BYTES`] far.
+const SMALL_READ_BYTES: u64 = 128 << 10;
 /// A read that starts this soon after a failure is assumed to be the kernel's retry.
 const RETRY_WINDOW: Duration = Duration::from_secs(1);
 /// The initial size of the read-ahead window.
@@ -83,6 +92,8 @@ struct SequentialStream {
     expected_end: u64,
     /// The offset that the stream must reach to count as sequential.
     proven_at: u64,
+    /// Whether a request was large enough to come from the kernel's read-ahead.
+    has_large_reads: bool,
     /// The offset up to which read-ahead has been requested.
     ahead: u64,
     /// The size of the read-ahead window. Zero until the stream is known to be sequential.
@@ -91,6 +102,33 @@ struct SequentialStream {
     estimate: Option<Box<WindowEstimate>>,
     /// The value of `Streams::clock` at the last read.
     used: u64,
+}
+
+impl SequentialStream {
+    fn length(&self) -> u64 {
+        self.next - self.start
+    }
+
+    /// Returns whether the stream began behind the file's header. Requests overtake each other, so
+    /// the first one of a whole file need not be at 0.
+    fn is_excerpt(&self) -> bool {
+        self.start >= PART_BYTES
+    }
+
+    /// Returns whether the stream counts as sequential.
+    fn is_proven(&self) -> bool {
+        let may_be_kernel = self.is_excerpt() && self.has_large_reads && self.length() <= KERNEL_AHEAD_BYTES;
+        self.window > 0 || self.next >= self.proven_at && !may_be_kernel
+    }
+
+    /// Returns the largest window that the stream has earned.
+    fn window_earned(&self) -> u64 {
+        if !self.is_excerpt() {
+            return u64::MAX;
+        }
+        let surely_read = self.length().saturating_sub(KERNEL_AHEAD_BYTES);
+        surely_read.max(self.expected_end.saturating_sub(self.next)).max(WINDOW_MIN_BYTES)
+    }
 }
 
 /// The window that a stream needs, and the measurements behind it.
@@ -149,7 +187,7 @@ impl Streams {
         // Scale the tolerance with the read, so that small random reads rarely look like a stream.
         let least = EAGER_BYTES.min(2 * (read.end - read.start));
         let near = |s: &SequentialStream| {
-            let tolerance = TOLERANCE_BYTES.min(s.window.max(least));
+            let tolerance = TOLERANCE_BYTES.min(s.window.max(s.length()).max(least));
             (s.next.saturating_sub(tolerance)..=s.next + tolerance.max(SKIP_BYTES)).contains(&read.start)
         };
         let Some(s) = self.list.iter_mut().filter(|s| near(s)).min_by_key(|s| read.start.abs_diff(s.next)) else {
@@ -161,12 +199,13 @@ impl Streams {
             return if s.window > 0 { ReadPlan::Sequential { ahead: 0..0 } } else { ReadPlan::Random };
         }
         s.next = read.end;
-        if window_max_bytes == 0 || (s.window == 0 && s.next < s.proven_at) {
+        s.has_large_reads |= read.end - read.start > SMALL_READ_BYTES;
+        if window_max_bytes == 0 || !s.is_proven() {
             return ReadPlan::Random;
         }
         let needed = s.estimate.as_ref().map_or(WINDOW_BASE_BYTES, |estimate| estimate.bytes);
         let grown = s.window.max(WINDOW_MIN_BYTES) + WINDOW_GROWTH * (read.end - read.start);
-        s.window = grown.min(needed).min(window_max_bytes);
+        s.window = grown.min(needed).min(s.window_earned()).min(window_max_bytes);
         if s.next <= s.expected_end {
             let ahead = s.ahead.max(s.next)..s.expected_end.min(s.next + s.window);
             s.ahead = s.ahead.max(ahead.end);
@@ -220,6 +259,7 @@ impl Streams {
             start: read.start,
             expected_end: read.start + expected,
             proven_at: read.start + evidence,
+            has_large_reads: read.end - read.start > SMALL_READ_BYTES,
             ahead: read.end,
             window,
             estimate: None,
@@ -230,7 +270,7 @@ impl Streams {
 
     /// Returns a length that most streams have not exceeded, or 0 if there are none.
     fn usual_length(&self) -> u64 {
-        let mut lengths = Vec::from_iter(self.list.iter().map(|s| s.next - s.start));
+        let mut lengths = Vec::from_iter(self.list.iter().map(SequentialStream::length));
         lengths.sort_unstable();
         lengths.get(lengths.len() * 3 / 4).copied().unwrap_or(0)
     }
@@ -400,6 +440,37 @@ mod tests {
     }
 
     #[test]
+    fn a_clip_costs_at_most_five_times_its_size() {
+        // The shortest clip for which Linux requests so much, if the program reads 64 KiB at once.
+        for (clip_kib, requested_kib) in [(384, 1856), (896, 3904), (1920, 5952), (3968, 8000), (8064, 12_096)] {
+            for start in (20..40).map(|n| n * 5 * MIB / 4) {
+                let mut streams = Streams::default();
+                streams.plan(0..16_384, u64::MAX, 128 * MIB);
+                let end = start + (requested_kib << 10);
+                let mut fetched_to = end;
+                for at in (start..end).step_by(MIB as usize / 4) {
+                    if let ReadPlan::Sequential { ahead } = streams.plan(at..end.min(at + MIB / 4), u64::MAX, 128 * MIB)
+                    {
+                        fetched_to = fetched_to.max(ahead.end).next_multiple_of(MIB);
+                    }
+                }
+                let fetched_kib = (fetched_to - start) >> 10;
+                assert!(fetched_kib <= 5 * clip_kib, "a clip of {clip_kib} KiB fetched {fetched_kib}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_long_stream_from_the_middle_gets_its_whole_window_although_requests_overtake() {
+        let mut streams = Streams::default();
+        for step in (0..4).chain((4..160).map(|step| step ^ 3)) {
+            let at = 100 * MIB + step * MIB / 4;
+            streams.plan(at..at + MIB / 4, u64::MAX, 128 * MIB);
+        }
+        assert_eq!(Vec::from_iter(streams.list.iter().map(|s| s.window)), [WINDOW_BASE_BYTES]);
+    }
+
+    #[test]
     fn a_small_read_that_the_kernel_splits_around_cached_pages_is_not_a_stream() {
         let mut streams = Streams::default();
         // A trace of the requests for one random read of a mostly cached file, in pages.
@@ -452,7 +523,7 @@ mod tests {
     #[test]
     fn two_readers_of_one_file_are_two_streams() {
         let mut s = Streams::default();
-        for i in 0..50u64 {
+        for i in 0..100u64 {
             for base in [0, 512 * MIB] {
                 s.plan(base + i * 131072..base + (i + 1) * 131072, 1 << 30, 8 * MIB);
             }

@@ -5,9 +5,10 @@
 //! A call that hangs therefore shows while it still waits.
 
 use efc_common::Kind;
+use efc_common::sharded::{SHARDS, Sharded};
 use efc_common::usage::{ReadTier, Usage, WaitKind};
 use foldhash::HashMap;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +28,8 @@ pub const EVIDENCE_WINDOW: Duration = Duration::from_secs(15);
 const ENDED_MAX: usize = 512;
 
 tokio::task_local! {
-    /// The call that the task serves, by its id.
-    static CURRENT: (Arc<Waits>, u64);
+    /// The call that the task serves.
+    static CURRENT: (Arc<Waits>, CallKey);
 }
 
 /// An operation for which an application waits.
@@ -141,13 +142,12 @@ impl Thread {
     }
 }
 
+/// Some of the threads, with their calls.
 #[derive(Default)]
 struct Ledger {
     threads: HashMap<u32, Thread>,
     waiting: HashMap<u64, TimedCall>,
     last_id: u64,
-    /// The calls that were slow or have failed, oldest first.
-    ended: VecDeque<TimedCall>,
     /// One entry for each operation and second, oldest first.
     quick: VecDeque<QuickCalls>,
 }
@@ -155,7 +155,7 @@ struct Ledger {
 impl Ledger {
     /// Returns the id under which a thread is counted, and its counters.
     fn thread(&mut self, id: u32) -> (u32, &mut Thread) {
-        let id = if self.threads.len() < THREADS_MAX || self.threads.contains_key(&id) { id } else { 0 };
+        let id = if self.threads.len() < THREADS_MAX / SHARDS || self.threads.contains_key(&id) { id } else { 0 };
         (id, self.threads.entry(id).or_default())
     }
 
@@ -172,6 +172,23 @@ impl Ledger {
         thread.waiting[timed.state() as usize] += u64::from(timed.is_waiting);
     }
 
+    fn take_threads(&mut self) -> Vec<(u32, ThreadUsage)> {
+        let now = Instant::now();
+        for timed in self.waiting.values_mut() {
+            let thread = self.threads.entry(timed.call.thread).or_default();
+            timed.advance(now);
+            thread.advance(now);
+            thread.note_stall(timed);
+            if timed.total >= LONG {
+                let longest = &mut thread.counted.usage.waiting_us;
+                *longest = (*longest).max(timed.total.as_micros() as u64);
+            }
+        }
+        let taken = self.threads.iter_mut().map(|(id, thread)| (*id, std::mem::take(&mut thread.counted))).collect();
+        self.threads.retain(|_, thread| thread.waiting.iter().any(|calls| *calls > 0));
+        taken
+    }
+
     fn add_quick(&mut self, TimedCall { call, begun, total, .. }: TimedCall) {
         let now = begun + total;
         let mut current = self.quick.iter_mut().rev().take_while(|calls| now - calls.since < LONG);
@@ -183,38 +200,55 @@ impl Ledger {
             self.quick.push_back(QuickCalls { operation: call.operation, count: 1, total, since: now });
         }
     }
+}
 
-    fn remember(&mut self, timed: TimedCall) {
-        if timed.total < LONG && timed.call.kind() != WaitKind::Read {
-            self.add_quick(timed);
-        }
+/// The threads that use one source, and their calls.
+#[derive(Default)]
+pub struct Waits {
+    ledgers: Sharded<Ledger>,
+    /// The calls that were slow or have failed, oldest first.
+    ended: Mutex<VecDeque<TimedCall>>,
+}
+
+/// Names a call by its thread, and by its id in that thread's ledger.
+#[derive(Clone, Copy)]
+struct CallKey {
+    thread: u32,
+    id: u64,
+}
+
+impl Waits {
+    fn ledger(&self, thread: u32) -> MutexGuard<'_, Ledger> {
+        self.ledgers.lock(thread.into())
+    }
+
+    fn update(&self, key: CallKey, change: impl FnOnce(&mut TimedCall)) {
+        self.ledger(key.thread).update(key.id, change);
+    }
+
+    fn remember(&self, timed: TimedCall) {
         // `Activity` has better samples of reads.
         let time = if timed.call.kind() == WaitKind::Read { timed.for_leases } else { timed.total };
         if time < NOTICEABLE && timed.error.is_none() {
             return;
         }
-        if self.ended.len() == ENDED_MAX {
-            let quick = self.ended.iter().position(|old| old.total < LONG && old.error.is_none());
-            self.ended.remove(quick.unwrap_or(0));
+        let mut ended = self.ended.lock();
+        if ended.len() == ENDED_MAX {
+            let quick = ended.iter().position(|old| old.total < LONG && old.error.is_none());
+            ended.remove(quick.unwrap_or(0));
         }
-        self.ended.push_back(timed);
+        ended.push_back(timed);
     }
-}
 
-/// The threads that use one source, and their calls.
-#[derive(Default)]
-pub struct Waits(Mutex<Ledger>);
-
-impl Waits {
     /// Changes the counters of a thread.
     pub(crate) fn count(&self, thread: u32, change: impl FnOnce(&mut ThreadUsage)) {
-        change(&mut self.0.lock().thread(thread).1.counted);
+        change(&mut self.ledger(thread).thread(thread).1.counted);
     }
 
     /// Attributes the time for which a thread's reads have waited to the `tier` that has answered
     /// one of them with `bytes`.
     pub(crate) fn waited_for(&self, thread: u32, tier: ReadTier, bytes: u64) {
-        let mut state = self.0.lock();
+        let mut state = self.ledger(thread);
         let (_, thread) = state.thread(thread);
         thread.advance(Instant::now());
         thread.counted.usage[tier].wait_us += std::mem::take(&mut thread.untiered_us);
@@ -223,7 +257,8 @@ impl Waits {
 
     /// Counts `call` as waiting until the result is dropped.
     pub(crate) fn begin(self: &Arc<Self>, mut call: Call) -> Wait {
-        let mut state = self.0.lock();
+        let caller = call.thread;
+        let mut state = self.ledger(caller);
         let begun = Instant::now();
         let (id, thread) = state.thread(call.thread);
         call.thread = id;
@@ -236,51 +271,42 @@ impl Waits {
         state
             .waiting
             .insert(id, TimedCall { call, begun, total, for_leases, is_waiting: true, error: None, leases: 0 });
-        Wait { waits: self.clone(), id, error: None }
+        Wait { waits: self.clone(), key: CallKey { thread: caller, id }, error: None }
     }
 
     /// Returns and resets the counters of all threads. They include the calls that still wait.
+    /// Thread 0 can appear several times.
     pub fn take_threads(&self) -> Vec<(u32, ThreadUsage)> {
-        let mut state = self.0.lock();
-        let Ledger { threads, waiting, ended, .. } = &mut *state;
-        let now = Instant::now();
-        ended.retain(|timed| now - (timed.begun + timed.total) < RECENT);
-        for timed in waiting.values_mut() {
-            let thread = threads.entry(timed.call.thread).or_default();
-            timed.advance(now);
-            thread.advance(now);
-            thread.note_stall(timed);
-            if timed.total >= LONG {
-                let longest = &mut thread.counted.usage.waiting_us;
-                *longest = (*longest).max(timed.total.as_micros() as u64);
-            }
-        }
-        let taken = threads.iter_mut().map(|(id, thread)| (*id, std::mem::take(&mut thread.counted))).collect();
-        threads.retain(|_, thread| thread.waiting.iter().any(|calls| *calls > 0));
-        taken
+        self.ended.lock().retain(|timed| (timed.begun + timed.total).elapsed() < RECENT);
+        self.ledgers.each().flat_map(|mut ledger| ledger.take_threads()).collect()
     }
 
     /// Returns the recent calls that took less than a second, except for reads. An operation can
     /// have several entries.
     pub fn quick_calls(&self) -> Vec<QuickCalls> {
-        self.0.lock().quick.iter().filter(|calls| calls.since.elapsed() < EVIDENCE_WINDOW).copied().collect()
+        let all = self.ledgers.each().flat_map(|ledger| ledger.quick.clone());
+        all.filter(|calls| calls.since.elapsed() < EVIDENCE_WINDOW).collect()
     }
 
     /// Returns the calls that have been waiting for a while, and the recent slow or failed ones.
     pub fn slow_calls(&self) -> Vec<TimedCall> {
-        let mut state = self.0.lock();
-        let now = Instant::now();
-        for timed in state.waiting.values_mut() {
-            timed.advance(now);
+        let mut slow = Vec::new();
+        for mut ledger in self.ledgers.each() {
+            let now = Instant::now();
+            for timed in ledger.waiting.values_mut() {
+                timed.advance(now);
+                slow.extend((timed.total >= NOTICEABLE).then_some(*timed));
+            }
         }
-        state.waiting.values().filter(|timed| timed.total >= NOTICEABLE).chain(&state.ended).copied().collect()
+        slow.extend(self.ended.lock().iter());
+        slow
     }
 }
 
 /// A call that is waiting. Dropping it ends the wait.
 pub(crate) struct Wait {
     waits: Arc<Waits>,
-    id: u64,
+    key: CallKey,
     /// Set this if the call has failed through no fault of the application.
     pub(crate) error: Option<Kind>,
 }
@@ -288,36 +314,39 @@ pub(crate) struct Wait {
 impl Wait {
     /// Runs the call's `work`, in which a [`LeaseWait`] then finds the call.
     pub(crate) fn run<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
-        CURRENT.scope((self.waits.clone(), self.id), work)
+        CURRENT.scope((self.waits.clone(), self.key), work)
     }
 }
 
 impl Drop for Wait {
     fn drop(&mut self) {
-        let mut state = self.waits.0.lock();
-        state.update(self.id, |timed| (timed.is_waiting, timed.error) = (false, self.error));
-        if let Some(timed) = state.waiting.remove(&self.id) {
-            state.thread(timed.call.thread).1.counted.usage.errors += u64::from(self.error.is_some());
-            state.remember(timed);
+        let mut ledger = self.waits.ledger(self.key.thread);
+        ledger.update(self.key.id, |timed| (timed.is_waiting, timed.error) = (false, self.error));
+        let Some(timed) = ledger.waiting.remove(&self.key.id) else { return };
+        ledger.thread(timed.call.thread).1.counted.usage.errors += u64::from(self.error.is_some());
+        if timed.total < LONG && timed.call.kind() != WaitKind::Read {
+            ledger.add_quick(timed);
         }
+        drop(ledger);
+        self.waits.remember(timed);
     }
 }
 
 /// While this exists, the current task's call counts as waiting for a lease.
-pub(crate) struct LeaseWait(Arc<Waits>, u64);
+pub(crate) struct LeaseWait(Arc<Waits>, CallKey);
 
 impl LeaseWait {
     /// Returns `None` in a task for which no application waits.
     pub(crate) fn begin() -> Option<LeaseWait> {
-        let (waits, id) = CURRENT.try_with(Clone::clone).ok()?;
-        waits.0.lock().update(id, |timed| timed.leases += 1);
-        Some(LeaseWait(waits, id))
+        let (waits, key) = CURRENT.try_with(Clone::clone).ok()?;
+        waits.update(key, |timed| timed.leases += 1);
+        Some(LeaseWait(waits, key))
     }
 }
 
 impl Drop for LeaseWait {
     fn drop(&mut self) {
-        self.0.0.lock().update(self.1, |timed| timed.leases -= 1);
+        self.0.update(self.1, |timed| timed.leases -= 1);
     }
 }
 
@@ -400,6 +429,6 @@ mod tests {
         drop(flood);
         let calls = waits.slow_calls();
         assert_eq!((calls.len(), calls[0].call.operation), (ENDED_MAX, "close"));
-        assert_eq!(waits.take_threads().len(), THREADS_MAX + 1);
+        assert_eq!(waits.take_threads().iter().filter(|(id, _)| *id != 0).count(), THREADS_MAX);
     }
 }

@@ -11,6 +11,7 @@ use crate::objects::{
     Body, Condition, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart, body_bytes,
 };
 use crate::payload::Payload;
+use crate::revisions::{HistoryCursor, HistoryPage, Revision};
 use async_trait::async_trait;
 use bytes::Bytes;
 use efc_common::node::Node;
@@ -134,6 +135,18 @@ impl<P: Around> Objects for Decorated<dyn Objects, P> {
 
     async fn keeps_versions(&self) -> Result<bool> {
         self.policy.around_objects(Request::Other, up_to(1), || self.inner.keeps_versions()).await
+    }
+
+    async fn revisions(&self, prefix: &[u8], from: Option<&HistoryCursor>) -> Result<HistoryPage> {
+        self.policy.around_objects(Request::List, up_to(1), || self.inner.revisions(prefix, from)).await
+    }
+
+    async fn hides_directory(&self, key: &[u8]) -> Result<bool> {
+        self.policy.around_objects(Request::Getattr, up_to(3), || self.inner.hides_directory(key)).await
+    }
+
+    async fn metadata_of(&self, revision: &Revision) -> Result<Metadata> {
+        self.policy.around_objects(Request::Getattr, up_to(1), || self.inner.metadata_of(revision)).await
     }
 
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {

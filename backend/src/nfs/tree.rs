@@ -52,7 +52,9 @@ impl Tree for Nfs {
         let sets_owner = (actor.ids().uid, actor.ids().gid) != (new.uid, new.gid);
         let (uid, gid) = sets_owner.then_some((new.uid, new.gid)).unzip();
         shared.note_dir(dir, None);
-        let created = nfs.create((dir, name), &new.kind, &Change { mode, uid, gid, ..Change::default() }).await;
+        let with = Change { mode, uid, gid, ..Change::default() };
+        // The first write would otherwise wait for the sizes. It reports any error.
+        let (created, _) = futures::join!(nfs.create((dir, name), &new.kind, &with), shared.io_sizes(dir));
         let is_about_owner = |e: &Error| sets_owner && e.is(Kind::NotPermitted);
         let created = created.map_err(|e| if is_about_owner(&e) { explain_chown_error(e) } else { e })?;
         shared.note_dir(dir, created.parent_attributes.clone());

@@ -9,6 +9,7 @@ use super::{Cursor, ObjectBackend, PAGE_KEYS, copy, directory, not_a_directory};
 use crate::names::KEY_BYTES_MAX;
 use crate::objects::{Body, Condition, Metadata, ObjectLimits, Objects, OpenUpload, UploadId, UploadedPart};
 use crate::payload::Payload;
+use crate::revisions::{HistoryCursor, HistoryPage, Revision};
 use crate::{ListPage, names};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -124,6 +125,18 @@ impl Objects for ObjectBackend {
 
     async fn keeps_versions(&self) -> Result<bool> {
         self.has_versioning().await
+    }
+
+    async fn revisions(&self, prefix: &[u8], from: Option<&HistoryCursor>) -> Result<HistoryPage> {
+        self.list_revisions(prefix, from).await
+    }
+
+    async fn hides_directory(&self, key: &[u8]) -> Result<bool> {
+        self.has_hidden_directory(key).await
+    }
+
+    async fn metadata_of(&self, revision: &Revision) -> Result<Metadata> {
+        self.head_revision(revision).await
     }
 
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {

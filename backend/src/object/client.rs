@@ -186,6 +186,7 @@ pub(crate) struct BucketClient {
     /// Whether the store has rejected an upload for lacking a Content-MD5.
     wants_md5: AtomicBool,
     pub(crate) is_gateway: AtomicBool,
+    pub(super) minio: super::minio::MinioSigns,
     timeout: Duration,
     /// The storage class and encryption headers that the mount options apply to new objects.
     pub(crate) defaults: Vec<(HeaderName, HeaderValue)>,
@@ -242,6 +243,7 @@ impl BucketClient {
             has_tls: scheme == "https",
             wants_md5: AtomicBool::new(false),
             is_gateway: AtomicBool::new(false),
+            minio: Default::default(),
             timeout: request_timeout(spec)?,
             defaults: defaults(spec, dialect)?,
             requester_pays: flag(spec, "requester_pays")?.unwrap_or(false),
@@ -287,6 +289,7 @@ impl BucketClient {
         }
         self.store_time.store(response_date(response.headers()).unwrap_or(0), Relaxed);
         self.is_gateway.fetch_or(response.headers().contains_key(super::GATEWAY_HEADER), Relaxed);
+        self.minio.note(response.headers());
         if response.status().is_success() {
             if let Some(held) = &held {
                 credentials.accepted(held);
@@ -300,6 +303,9 @@ impl BucketClient {
             None => self.collect(body, ERROR_BYTES_MAX).await.unwrap_or_default(),
         };
         let (mut error, document) = error::refused(&self.about, head.status, &head.headers, &body);
+        if head.headers.get("x-amz-delete-marker").is_some_and(|value| value == "true") {
+            error = error.with(super::minio::DELETED, true);
+        }
         // Each store has its own words for this, but the only argument that a HEAD can lack is the
         // object's encryption key. Without credentials, we have not asked for the code. Stores use
         // the same words for a key that is not UTF-8.

@@ -27,7 +27,7 @@ use std::sync::atomic::Ordering::Relaxed;
 /// The maximum number of keys per request.
 pub(crate) const BATCH_KEYS: usize = 1000;
 /// The number of concurrent single-key deletions.
-const CONCURRENT_DELETES: usize = 16;
+pub(super) const CONCURRENT_DELETES: usize = 16;
 
 impl ObjectBackend {
     /// See [`crate::objects::Objects::delete_unchanged`].
@@ -55,6 +55,7 @@ impl ObjectBackend {
     /// See [`crate::objects::Objects::delete`]. An object with an entry in `etags` that is not
     /// empty must still have that ETag.
     pub(super) async fn delete_objects(&self, locators: &[Bytes], etags: &[Vec<u8>]) -> Result<Vec<(usize, Error)>> {
+        self.record_directories(locators).await?;
         let mut failed = Vec::new();
         let mut batched = Vec::new();
         let mut single = Vec::<(usize, &[u8])>::new();

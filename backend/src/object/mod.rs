@@ -19,7 +19,7 @@
 //! - `version` encodes versions and locators. `listed` handles stores whose listings and GETs
 //!   return different ETags, and `history` reads the versions that have been replaced. `sums` finds
 //!   their checksums.
-//! - `links` follows the symbolic links of OSS.
+//! - `links` follows the symbolic links of OSS, and `minio` handles the directories of MinIO.
 //! - `change` is the entry point for writes, which `put`, `multipart`, `copy` and `delete`
 //!   implement. `document` handles their XML, and `probe` detects which preconditions the store
 //!   enforces.
@@ -44,6 +44,7 @@ mod links;
 mod list;
 mod listed;
 mod metadata;
+mod minio;
 pub(crate) mod multipart;
 mod order;
 mod ossutil;

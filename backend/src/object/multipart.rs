@@ -118,7 +118,7 @@ impl ObjectBackend {
     /// Checks with HEAD that a copy's source still has `version`, unless the store verifies that
     /// itself.
     pub(super) async fn check_source(&self, source: &Bytes, version: &Bytes) -> Result<()> {
-        if self.verifies_copy_source(version).await? {
+        if Version::decode(version)?.past().is_some() || self.verifies_copy_source(version).await? {
             return Ok(());
         }
         let known = self.check(source, &Condition::Version(version.clone())).await;
@@ -140,12 +140,15 @@ impl ObjectBackend {
     /// Returns the headers that identify a copy's source and require it to have `version`.
     pub(super) fn source_headers(&self, source: &Bytes, version: &Version) -> Result<Headers> {
         let dialect = self.client.dialect;
-        let from = format!("/{}/{}", self.client.about.bucket, super::sign::encode_path(key_of(source)?));
+        let mut from = format!("/{}/{}", self.client.about.bucket, super::sign::encode_path(key_of(source)?));
+        if let Some((_, id)) = version.past() {
+            from = format!("{from}?versionId={}", super::sign::encode_query(id.as_bytes()));
+        }
         let from = HeaderValue::from_str(&from)
             .map_err(|_| Error::new(Kind::Invalid, "the copy source cannot be sent in a header"))?;
         let name = dialect.pick("x-amz-copy-source", "x-oss-copy-source");
         let mut headers = vec![(HeaderName::from_static(name), from)];
-        if !version.etag.is_empty() {
+        if !version.etag.is_empty() && version.past().is_none() {
             let name = dialect.pick("x-amz-copy-source-if-match", "x-oss-copy-source-if-match");
             headers.push(if_match(HeaderName::from_static(name), &version.etag)?);
         }

@@ -96,6 +96,7 @@ impl ObjectBackend {
             size = if is_shuffled { PAGE_KEYS } else { max };
         }
         if fold {
+            self.drop_empty_prefixes(&mut all.prefixes).await?;
             all.objects.sort_by(|a, b| a.key.cmp(&b.key));
             all.prefixes.sort();
         }

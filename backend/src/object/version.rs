@@ -32,6 +32,8 @@ const LAYOUT: u8 = 2;
 const HEAD_BYTES: usize = 17;
 /// Starts the ETag of a link. A store's own ETag has no spaces.
 const LINK: &[u8] = b"link ";
+/// Starts the ETag of a version in the bucket's history. A space and the store's id follow it.
+const PAST: &[u8] = b"past ";
 /// Stands for the ETag of a target that cannot be reached.
 const NO_TARGET: &[u8] = b"none";
 
@@ -59,6 +61,16 @@ impl Version {
     /// would take an empty file for the truth.
     pub(super) fn broken_link(mtime_secs: i64) -> Version {
         Version { size: 1, mtime_secs, etag: NO_TARGET.into() }.through_link()
+    }
+
+    /// Returns a version that a copy finds by the store's `id`, although it has been replaced.
+    pub(super) fn in_history(self, id: &str) -> Version {
+        Version { etag: [PAST, &self.etag, b" ", id.as_bytes()].concat(), ..self }
+    }
+
+    /// Returns the ETag and the id of a version from [`Version::in_history`].
+    pub(super) fn past(&self) -> Option<(&str, &str)> {
+        str::from_utf8(self.etag.strip_prefix(PAST)?).ok()?.split_once(' ')
     }
 
     pub(super) fn is_link(&self) -> bool {

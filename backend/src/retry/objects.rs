@@ -35,6 +35,7 @@ use crate::objects::{
     new_mark,
 };
 use crate::payload::Payload;
+use crate::revisions::{HistoryCursor, HistoryPage, Revision};
 use crate::{DynBackend, ListPage, progress};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -351,6 +352,18 @@ impl Objects for Retry {
 
     async fn keeps_versions(&self) -> Result<bool> {
         self.policy.around(Request::Other, || self.inner.keeps_versions()).await
+    }
+
+    async fn revisions(&self, prefix: &[u8], from: Option<&HistoryCursor>) -> Result<HistoryPage> {
+        self.policy.around(Request::List, || self.inner.revisions(prefix, from)).await
+    }
+
+    async fn hides_directory(&self, key: &[u8]) -> Result<bool> {
+        self.policy.around(Request::Getattr, || self.inner.hides_directory(key)).await
+    }
+
+    async fn metadata_of(&self, revision: &Revision) -> Result<Metadata> {
+        self.policy.around(Request::Getattr, || self.inner.metadata_of(revision)).await
     }
 
     async fn keys_below(&self, dir: &Bytes, from: Option<Bytes>) -> Result<ListPage> {

@@ -32,7 +32,7 @@ pub(super) enum Owns<'a> {
     /// The directory that it names, which [`Conn::slot`] checks.
     Directory,
     /// These files, which [`Conn::slot`] checks too.
-    Files([&'a [Read]; 3]),
+    Files(&'a [Read]),
     /// The file, and the right to change how it is cached.
     Caching(&'a Manage),
     /// The secret of the write that has made this version of an object.
@@ -49,8 +49,11 @@ pub(super) fn rule(message: &Message) -> Option<(&'static [Role], Owns<'_>)> {
         Message::Hello(_) | Message::CacheStat(_) => (&[Admin, Worker, Client, Tenant, ReadOnly], Owns::Nothing),
         Message::Attach(_) => (READERS, Owns::Source),
         Message::List(_) | Message::Scan(_) => (READERS, Owns::Directory),
-        Message::Read(read) => (READERS, Owns::Files([std::slice::from_ref(read), &[], &[]])),
-        Message::ReadMany(many) => (READERS, Owns::Files([&many.items, &many.prefetch, &many.locate])),
+        Message::Read(read) => (READERS, Owns::Files(std::slice::from_ref(read))),
+        Message::ReadMany(many) => (READERS, Owns::Files(&many.items)),
+        Message::Prefetch(batch) => (READERS, Owns::Files(&batch.items)),
+        // Each source has counts of its own.
+        Message::Tally(_) => (READERS, Owns::Source),
         Message::Manage(manage) if manage.action() == Action::Open => (READERS, Owns::Host),
         Message::Manage(manage) => (READERS, Owns::Caching(manage)),
         Message::Offer(offer) => (WRITERS, Owns::Upload(offer)),
@@ -58,6 +61,7 @@ pub(super) fn rule(message: &Message) -> Option<(&'static [Role], Owns<'_>)> {
         // They name data by its hash, which no grant confines.
         Message::Borrow(_) | Message::Put(_) | Message::Consent(_) => (&[Worker], Owns::Nothing),
         Message::Touched(_) => (READERS, Owns::Host),
+        Message::Release(_) => (&[Admin, Worker, Client], Owns::Nothing),
         Message::Resize(_) => (&[Admin], Owns::Host),
         Message::EvictAll(_) => (&[Admin], Owns::Nothing),
         Message::Transfer(_) => (&[Admin], Owns::Source),
@@ -76,11 +80,14 @@ impl Conn {
         let refused = |what| Err(self.server.trust.refused_role(&self.peer, what));
         match rule(request).map(|(_, owns)| owns) {
             None | Some(Owns::Nothing | Owns::Source | Owns::Directory | Owns::ReplicaSet) => Ok(()),
-            Some(Owns::Files(lists)) if lists.iter().any(|reads| reads.len() > ITEMS_MAX) => {
+            Some(Owns::Files(reads)) if reads.len() > ITEMS_MAX => {
                 Err(Error::new(Kind::Invalid, "a batch has too many reads").with("max", ITEMS_MAX))
             }
-            Some(Owns::Files(lists)) => {
-                let placed = lists.into_iter().flatten().filter(|read| read.place.is_some());
+            Some(Owns::Files(reads)) if self.peer.is_tenant() && reads.iter().any(|read| read.pin.is_some()) => {
+                refused("pinning")
+            }
+            Some(Owns::Files(reads)) => {
+                let placed = reads.iter().filter(|read| read.place.is_some());
                 join_all(Vec::from_iter(placed.map(|read| self.find_handle(read.slot, &read.locator, &read.place))))
                     .await;
                 Ok(())
@@ -89,7 +96,8 @@ impl Conn {
                 self.find_handle(manage.slot, &manage.locator, &manage.place).await;
                 match (manage.action(), self.slot(manage.slot, &manage.locator)?.1.pinned) {
                     // The cache is shared, so a tenant may only pin what its dataset pins anyway.
-                    (Action::Stat | Action::Assemble, _) | (Action::Pin, true) => Ok(()),
+                    (Action::Stat | Action::Assemble, _) => Ok(()),
+                    (Action::Pin, true) if manage.pin.is_none() => Ok(()),
                     _ if self.peer.is_tenant() => refused("pinning, unpinning or evicting"),
                     _ => Ok(()),
                 }

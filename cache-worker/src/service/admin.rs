@@ -5,15 +5,24 @@ use crate::reply::Replier;
 use crate::source::AttachedSource;
 use crate::store::{Tier, blocking};
 use efc_common::Result;
+use efc_common::policy::PinMark;
 use efc_proto::data::{self, manage::Action};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 impl Service {
-    pub(crate) async fn manage(&self, to: &Replier, source: Arc<AttachedSource>, m: data::Manage) -> Result<()> {
+    /// Serves `Manage`. `mark` is for a pin that names none.
+    pub(crate) async fn manage(
+        &self,
+        to: &Replier,
+        source: Arc<AttachedSource>,
+        mark: PinMark,
+        m: data::Manage,
+    ) -> Result<()> {
         let file = file_version(source, &m.locator, &m.version, m.size)?;
         let action = m.action();
+        let mark = m.pin.map_or(mark, PinMark::from);
         match action {
             Action::Open => return self.open_backing(to, &file).await,
             Action::Assemble => self.assemble_now(file.content, file.size).await?,
@@ -21,17 +30,24 @@ impl Service {
         }
         let store = self.store.clone();
         let backing = self.backing_state(file.content, file.size);
+        let history = self.fetcher.flights().fetched.clone();
+        let spares_managed = m.pin.is_some();
         let sum = blocking(move || {
             let mut sum = data::Managed { backing: backing.into(), ..Default::default() };
             for info in store.content_segments(file.content, file.size) {
                 let key = file.key(info.index);
                 let there = match action {
                     // The first removal takes all of a backing file.
-                    Action::Evict => (store.remove(&key), !info.is_copy).1,
+                    Action::Evict => {
+                        history.mark_removed(&key);
+                        store.remove(&key);
+                        !info.is_copy
+                    }
                     _ if info.is_copy => false,
                     Action::Stat | Action::Open | Action::Assemble => true,
-                    Action::Pin => store.pin(&key, true),
-                    Action::Unpin => store.pin(&key, false),
+                    Action::Pin => store.pin(&key, Some(mark)),
+                    Action::Unpin if spares_managed && info.is_managed => false,
+                    Action::Unpin => store.pin(&key, None),
                 };
                 if there {
                     sum.segments += 1;
@@ -42,15 +58,31 @@ impl Service {
             }
             sum
         });
-        to.message(sum.await?).await
+        let sum = sum.await?;
+        if matches!(action, Action::Evict | Action::Unpin) && sum.segments > 0 {
+            self.removals.fetch_add(1, Relaxed);
+        }
+        to.message(sum).await
+    }
+
+    /// Unpins what the pin of `mark` holds, unless its round has marked it.
+    pub(crate) async fn release(&self, mark: PinMark) -> Result<()> {
+        let store = self.store.clone();
+        blocking(move || store.release_pins(|held| held.tag == mark.tag && held.round != mark.round)).await.map(drop)
     }
 
     pub(crate) async fn evict_all(&self) {
         let store = self.store.clone();
         self.listings.clear();
-        if let Err(e) = blocking(move || store.evict_all()).await {
+        let history = self.fetcher.flights().fetched.clone();
+        let evict = move || {
+            history.mark_all_removed();
+            store.evict_all()
+        };
+        if let Err(e) = blocking(evict).await {
             tracing::error!(error = %e, "evicting the cache failed");
         }
+        self.removals.fetch_add(1, Relaxed);
     }
 
     pub(crate) async fn resize(&self, r: data::Resize) -> Result<()> {

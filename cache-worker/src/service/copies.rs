@@ -6,6 +6,9 @@ use crate::store::CopyTerms;
 use efc_proto::data::{Read, Via};
 use std::ops::Range;
 
+/// A copy that nobody has read for this long makes room for one that is only predicted.
+const UNUSED_S: u32 = 3600;
+
 impl Service {
     /// Records the demand for `segments`, and sets the terms of a copy in `file`. Returns whether
     /// missing segments may be fetched, and the value for `Data.spread` or 0.
@@ -13,6 +16,7 @@ impl Service {
         let content = file.content;
         let first = file.key(segments.start);
         let record = |reader| self.demand.record(content, segments, reader, self.store.now_s());
+        let has_room = |terms: &CopyTerms| self.store.takes_copy(&first, *terms, read.length.into());
         let terms = match read.via() {
             _ if read.fill_only => return (true, 0),
             Via::Owner => return (!read.cached_only, 0),
@@ -21,9 +25,8 @@ impl Service {
                 return (!read.cached_only, hot.map_or(0, |past| past.readers));
             }
             Via::Copy => Some(CopyTerms::HOT),
-            Via::CopyIfRepeated => record(0)
-                .map(|past| CopyTerms::repeated(past.read_s))
-                .filter(|terms| self.store.takes_copy(&first, *terms, read.length.into())),
+            Via::CopyIfRepeated => record(0).map(|past| CopyTerms::repeated(past.read_s)).filter(has_room),
+            Via::CopyIfRoom => Some(CopyTerms::repeated(self.store.now_s().saturating_sub(UNUSED_S))).filter(has_room),
         };
         file.keep.copy = terms;
         file.keep.pinned = false;

@@ -18,12 +18,21 @@ fn content_id(bytes: &[u8]) -> Result<ContentId> {
     bytes.try_into().map(ContentId).map_err(|_| Error::new(Kind::Invalid, "a content id must have 16 bytes"))
 }
 
+fn segment_key(id: &data::SegmentId) -> Result<SegmentKey> {
+    Ok(SegmentKey { content: content_id(&id.content)?, index: id.index })
+}
+
 impl Service {
     /// Sends the requested segments up to the first one that is missing, or names a lender.
     pub(crate) async fn lend(&self, to: &Replier, request: data::Borrow) -> Result<()> {
         let end = data::Data { last: true, ..Default::default() };
         for hit in &request.hits {
-            self.store.count_copy_hit(&SegmentKey { content: content_id(&hit.content)?, index: hit.index });
+            let key = segment_key(hit)?;
+            self.store.count_copy_hit(&key);
+            self.prefetches.record_read((key.content, key.index), true);
+        }
+        for (item, id) in (0..).zip(&request.batch) {
+            self.lend_one(to, segment_key(id)?, 0, data::Data { item, ..Default::default() }).await?;
         }
         if request.count == 0 {
             return to.message(end).await;
@@ -43,16 +52,17 @@ impl Service {
             }
         }
         for index in segments.clone() {
-            if !self.lend_one(to, SegmentKey { content, index }, request.flight, index + 1 == segments.end).await? {
+            let head = data::Data { last: index + 1 == segments.end, ..Default::default() };
+            if !self.lend_one(to, SegmentKey { content, index }, request.flight, head).await? {
                 return to.message(end).await;
             }
         }
         Ok(())
     }
 
-    /// Sends a segment from the store or from the flight with this id. Returns whether it was
-    /// there.
-    async fn lend_one(&self, to: &Replier, key: SegmentKey, flight: u64, last: bool) -> Result<bool> {
+    /// Sends a segment from the store or from the flight with this id, with the other fields of
+    /// `head`. Returns whether it was there.
+    async fn lend_one(&self, to: &Replier, key: SegmentKey, flight: u64, head: data::Data) -> Result<bool> {
         let flight = self.fetcher.flights().find(&key, flight);
         let found = match &flight {
             Some(flight) => flight.ready(key.index).await.and_then(|()| flight.get(key.index)).ok(),
@@ -89,7 +99,7 @@ impl Service {
             None => return Ok(false),
         };
         let offset = u64::from(key.index) * u64::from(SEGMENT_BYTES);
-        let head = data::Data { offset, sums, tier: tier.into(), last, public, ..Default::default() };
+        let head = data::Data { offset, sums, tier: tier.into(), public, ..head };
         to.send(&head.into(), parts, len as usize, holds).await.map(|()| true)
     }
 

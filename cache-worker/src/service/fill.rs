@@ -1,11 +1,12 @@
 //! Loads ranges into the cache for a warm-up. A range counts as loaded only if it is then cached.
 
-use super::{ReadPlan, Service, file_version};
+use super::{ReadPlan, Service, file_version, origin_bytes};
 use crate::flight::{FileVersion, Flight, SegmentSource};
 use crate::reply::Replier;
 use crate::source::AttachedSource;
 use crate::store::{InsertOptions, blocking};
-use efc_common::block::{BLOCK_BYTES, segments};
+use efc_common::block::{BLOCK_BYTES, SEGMENT_BYTES, segments};
+use efc_common::policy::PinMark;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
 use std::sync::Arc;
@@ -25,16 +26,32 @@ impl Service {
     ) -> Result<()> {
         let mut reply = data::Data { offset: read.offset, last: true, ..Default::default() };
         reply.set_tier(data::Tier::Memory);
-        let is_cached = if read.cached_only {
-            let file = file_version(source, &read.locator, &read.version, read.size)?;
-            let end = read.offset.saturating_add(read.length.min(BLOCK_BYTES).into()).min(read.size);
-            read.offset < end && segments(read.offset..end).all(|index| self.store.contains(&file.key(index)))
-        } else {
-            let plan = || self.plan_read(source.clone(), InsertOptions { warmed: true, ..keep }, read, 0, 0);
-            // The first attempt may join a reader's fetch, whose data the cache is free to refuse.
-            let (is_cached, has_joined) = self.load(plan()?, &mut reply).await?;
-            is_cached || has_joined && self.load(plan()?, &mut reply).await?.0
+        let file = file_version(source.clone(), &read.locator, &read.version, read.size)?;
+        let range = read.offset..read.offset.saturating_add(read.length.min(BLOCK_BYTES).into()).min(read.size);
+        if range.is_empty() {
+            return Err(Error::new(Kind::Invalid, "the range to load is empty, or outside the file"));
+        }
+        let keys = Vec::from_iter(segments(range.clone()).map(|index| file.key(index)));
+        let missing = Vec::from_iter(keys.iter().filter(|key| !self.store.contains(key)));
+        let pin = read.pin.map(PinMark::from);
+        let missing_bytes = (range.end - range.start).min(missing.len() as u64 * u64::from(SEGMENT_BYTES));
+        let mut is_cached = match missing.first() {
+            None if read.cached_only || pin.is_some() => true,
+            Some(_) if read.cached_only => false,
+            // Each round of the pin would otherwise fetch the same data in vain.
+            Some(key) if pin.is_some() && !self.store.has_room_to_pin(key, missing_bytes) => false,
+            _ => {
+                let keep = pin.map_or(keep, |mark| InsertOptions { pinned: true, mark, ..keep });
+                let plan = || self.plan_read(source.clone(), InsertOptions { warmed: true, ..keep }, read, 0, 0);
+                // The first attempt may join a reader's fetch, whose data the cache may refuse.
+                let (is_cached, has_joined) = self.load(plan()?, &mut reply).await?;
+                is_cached || has_joined && self.load(plan()?, &mut reply).await?.0
+            }
         };
+        if pin.is_some() && !read.cached_only {
+            let store = self.store.clone();
+            is_cached &= blocking(move || keys.iter().filter(|key| store.pin(key, pin)).count() == keys.len()).await?;
+        }
         if !is_cached {
             let text = "a worker cannot cache the data, because it is too small, or full of pinned data or \
                 open files, or its disks fail; see `efc cache stat`";
@@ -60,11 +77,8 @@ impl Service {
             flight.ended().await?;
             reply.set_tier(data::Tier::Origin);
             has_joined |= !started;
-            let range = flight.origin_range();
-            if *started && !range.is_empty() {
-                reply.filled += (range.end - range.start) as u32;
-            }
         }
+        reply.filled += origin_bytes(&w.own_flights());
         let store = self.store.clone();
         // The plan keeps the segments from being evicted meanwhile.
         let rewarm = move |file: &FileVersion, index| store.rewarm(&file.key(index), file.keep);

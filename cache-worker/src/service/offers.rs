@@ -141,7 +141,7 @@ impl Service {
         let content = file.content.0.to_vec().into();
         let dataset = Some(file.keep.dataset);
         let label = self.fetcher.label(&file);
-        let segment = Put { content, index, data, sums, pinned: false, ttl_ms, dataset, label, is_public };
+        let segment = Put { content, index, data, sums, pinned: false, pin: None, ttl_ms, dataset, label, is_public };
         // Azure gives every write an ETag of its own, so no other upload shares the version.
         if is_trusted || file.source.spec.kind == SourceKind::Azure {
             return self.place(&file, segment).await;

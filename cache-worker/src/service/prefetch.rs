@@ -10,13 +10,13 @@
 
 use super::{ReadPlan, Service};
 use crate::flight::{FileVersion, SegmentSource};
-use efc_backend::limit::Rates;
 use efc_common::block::{BLOCK_BYTES, PREFETCH_FILE_BYTES_MAX, segment_len, segments};
 use efc_common::fair::FairShare;
 use efc_common::id::{ContentId, SegmentKey};
 use efc_common::metrics::{Total, counter};
+use efc_common::throttle::Rates;
 use efc_common::{Error, Kind, Result};
-use efc_proto::data::{FileLocation, Location, PrefetchStats};
+use efc_proto::data::PrefetchStats;
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -121,6 +121,11 @@ impl Prefetches {
         size.inspect(|size| if still_cached { &self.used } else { &self.wasted }.increment((*size).into())).is_some()
     }
 
+    /// Returns whether a segment was prefetched, and nobody has read it.
+    pub(super) fn is_unread(&self, segment: &SegmentKey) -> bool {
+        self.unread.lock().has(segment)
+    }
+
     /// Starts a new generation when one is due, and counts the files of the oldest one as wasted.
     pub(crate) fn expire(&self) {
         let mut unread = self.unread.lock();
@@ -153,28 +158,10 @@ impl Service {
         is_first
     }
 
-    /// Returns the location of a small prefetched file, if it is in shared memory and still unread.
-    pub(crate) fn unread_location(&self, file: &FileVersion) -> Option<FileLocation> {
-        let locations = self.locations(file)?;
-        // Check last, so that a concurrent first read either is seen here or revokes the locations.
-        let is_unread = self.prefetches.unread.lock().young.contains_key(&(file.content, 0));
-        is_unread.then(|| FileLocation { locations, content: file.content.0.to_vec().into(), was_cached: false })
-    }
-
-    /// Returns the location of a small file in shared memory, unless it was prefetched and is still
-    /// unread. That read must come as a request, which counts it as the first.
-    pub(crate) fn read_location(&self, file: &FileVersion) -> Option<FileLocation> {
-        let locations = self.locations(file)?;
-        let unread = self.prefetches.unread.lock();
-        let key = (file.content, 0);
-        let is_unread = unread.young.contains_key(&key) || unread.old.contains_key(&key);
-        (!is_unread).then(|| FileLocation { locations, was_cached: true, ..FileLocation::default() })
-    }
-
-    fn locations(&self, file: &FileVersion) -> Option<Vec<Location>> {
-        let locate = |index| self.store.location(&file.key(index));
-        let may_locate = file.size <= PREFETCH_FILE_BYTES_MAX && self.fetcher.consents.allows(file);
-        may_locate.then(|| segments(0..file.size).map(locate).collect())?
+    /// Returns whether the store has all of the block at `offset`.
+    pub(super) fn has_block(&self, file: &FileVersion, offset: u64) -> bool {
+        let end = file.size.min(offset.saturating_add(BLOCK_BYTES.into()));
+        offset < end && segments(offset..end).all(|index| self.store.contains(&file.key(index)))
     }
 
     /// Adds `bytes` to the running prefetches, and returns their sum. A full tier takes only a few
@@ -196,19 +183,20 @@ impl Service {
     }
 
     /// Fetches what is neither cached nor being fetched of the block at `offset`, and returns
-    /// whether there was any. This does not count as a hit for the eviction policy.
+    /// whether there was any. It also waits for the fetches of others, because copies may follow.
+    /// This does not count as a hit for the eviction policy.
     ///
     /// # Errors
     /// Returns [`Kind::NoSpace`] if the cache is full of data in use, too many prefetched files are
     /// unread, or the file would be pinned. Returns [`Kind::Busy`] if the source is rate-limited.
     /// Errors from the origin are passed on.
-    pub(crate) async fn prefetch(&self, file: &Arc<FileVersion>, offset: u64) -> Result<bool> {
+    pub(super) async fn prefetch(&self, file: &Arc<FileVersion>, offset: u64) -> Result<bool> {
         let all = &self.prefetches;
         if offset >= file.size || !offset.is_multiple_of(BLOCK_BYTES.into()) {
             return Err(Error::new(Kind::Invalid, "a prefetch must start at a block of the file"));
         }
         let bytes = (file.size - offset).min(BLOCK_BYTES.into());
-        if Rates::of(&file.source.spec)? != Rates::default() {
+        if Rates::of(&file.source.spec)?.is_limited() {
             return Err(Error::new(Kind::Busy, "prefetch is disabled for a source with a rate limit"));
         }
         if file.keep.pinned {
@@ -222,8 +210,9 @@ impl Service {
         let Some(first) = missing.first().map(|index| file.key(*index)) else { return Ok(false) };
         let label = self.fetcher.label(file);
         let running = self.take_turn(&first, label, bytes).await;
-        let _running = RunningPrefetch(all, bytes);
+        let turn = RunningPrefetch(all, bytes);
         let mut started = Vec::new();
+        let mut joined = Vec::new();
         {
             // Start the fetch under this lock, so that any reader joining the fetch also finds the
             // data in `unread`.
@@ -237,8 +226,13 @@ impl Service {
                 let mut pieces = vec![None; run.len()];
                 // A fetch outlives this request if the client gives up, so it must own the permits.
                 self.fetcher.fetch_missing(file, run[0], &mut pieces, permits.clone());
-                let own = |(index, piece): (&u32, Option<SegmentSource>)| Some((*index, piece?.own_flight()?.clone()));
-                started.extend(run.iter().zip(pieces).filter_map(own));
+                for (index, piece) in run.iter().zip(pieces) {
+                    match piece {
+                        Some(SegmentSource::InFlight { flight, started: true }) => started.push((*index, flight)),
+                        Some(SegmentSource::InFlight { flight, .. }) => joined.push(flight),
+                        _ => {}
+                    }
+                }
             }
             for (index, size) in started.iter().filter_map(|(index, _)| Some((*index, unread_size(file, *index)?))) {
                 all.fetched.increment(size.into());
@@ -252,6 +246,10 @@ impl Service {
                 }
             };
             flight.ended().await.inspect_err(give_up)?;
+        }
+        drop((permits, turn));
+        for flight in joined {
+            flight.ended().await?;
         }
         Ok(!started.is_empty())
     }

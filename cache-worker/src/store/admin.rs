@@ -4,6 +4,7 @@ use super::counters::Removal;
 use super::{InsertOptions, Inserted, Segment, SegmentInfo, ShareTerms, Store};
 use efc_common::block::segments;
 use efc_common::id::{ContentId, SegmentKey};
+use efc_common::policy::PinMark;
 use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -74,15 +75,40 @@ impl Store {
         found
     }
 
-    /// Pins or unpins a segment without moving it. Returns `false` if it is not cached. Blocks on a
-    /// small disk write.
-    pub fn pin(&self, key: &SegmentKey, pinned: bool) -> bool {
-        if !pinned {
+    /// Pins a segment without moving it, or unpins it for `None`. Returns `false` if it is not
+    /// cached. Blocks on a small disk write.
+    pub fn pin(&self, key: &SegmentKey, pin: Option<PinMark>) -> bool {
+        if pin.is_none() {
             // Use `count` rather than `any`, so that every copy is unpinned.
-            return self.tiers.all().filter(|s| s.pin(key, false)).count() > 0;
+            return self.tiers.all().filter(|s| s.pin(key, None)).count() > 0;
         }
         let t = &*self.tiers;
-        t.disks.iter().any(|d| d.pin(key, true)) || t.memory.as_ref().is_some_and(|m| m.pin(key, true))
+        t.disks.iter().chain(&t.memory).any(|tier| tier.pin(key, pin))
+    }
+
+    /// Unpins the segments whose marks are `released`, and returns their number. They stay cached.
+    /// Blocks on a small disk write for each.
+    pub fn release_pins(&self, released: impl Fn(PinMark) -> bool) -> u64 {
+        self.tiers.all().map(|tier| tier.release(&released)).sum()
+    }
+
+    /// Returns the tags of the pins that hold any segment.
+    pub fn pin_tags(&self) -> HashSet<u16> {
+        self.tiers.all().flat_map(|tier| tier.pin_tags()).collect()
+    }
+
+    /// Returns whether a tier could pin `bytes` more, beginning at `key`.
+    pub fn has_room_to_pin(&self, key: &SegmentKey, bytes: u64) -> bool {
+        self.tiers.memory.iter().chain(self.tiers.disk_for(key)).any(|tier| tier.has_room_to_pin(bytes))
+    }
+
+    /// Removes what a drained worker no longer needs: the segments that others have `taken`, and
+    /// all copies. Blocks while it punches a hole for each.
+    pub fn remove_handed_over(&self, taken: &HashSet<SegmentKey>) {
+        // Memory comes first and last, because the writer copies in both directions.
+        for tier in self.tiers.all().chain(&self.tiers.memory) {
+            tier.evict(|entry| entry.copy().is_some() || taken.contains(&entry.key));
+        }
     }
 
     /// Removes all unpinned segments and returns the number of copies removed. Blocks while it
@@ -104,6 +130,7 @@ impl Store {
                     len: e.len,
                     tier: slab.tier(),
                     pinned,
+                    is_managed: e.pin().is_some_and(|mark| mark.tag != 0),
                     is_copy: e.copy().is_some(),
                 };
                 out.entry(info.index).or_insert(info).pinned |= pinned;

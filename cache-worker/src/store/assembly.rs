@@ -206,7 +206,7 @@ impl Assembly {
         let content = if is_twin { twin(entry.key.content) } else { entry.key.content };
         PutRequest {
             key: SegmentKey { content, index: entry.key.index },
-            pinned: entry.pinned.load(Relaxed) && !self.has_copies,
+            pin: entry.pin().filter(|_| !self.has_copies),
             warmed: self.is_warmed,
             // A hot copy would end a minute after its last read.
             copy: self.has_copies.then(|| CopyTerms::repeated(self.tiers.clock.now_s())),

@@ -45,6 +45,8 @@ pub(super) struct IndexRecord {
     pub(super) key: SegmentKey,
     pub(super) len: u32,
     pub(super) pinned: bool,
+    /// See [`efc_common::policy::PinMark::tag`].
+    pub(super) pin_tag: u16,
     pub(super) encrypted: bool,
     /// Whether the segment was stored as a copy.
     pub(super) is_copy: bool,
@@ -174,12 +176,12 @@ impl Index {
         self.file.set_len(record_offset(slots))
     }
 
-    /// Updates the pinned flag of a slot's record. Does nothing if the record is empty or damaged.
-    pub(super) fn set_pinned(&self, slot: u32, pinned: bool) -> std::io::Result<()> {
+    /// Updates the pin of a slot's record. Does nothing if the record is empty or damaged.
+    pub(super) fn set_pinned(&self, slot: u32, pinned: bool, pin_tag: u16) -> std::io::Result<()> {
         let mut raw = [0; RECORD_BYTES];
         self.file.read_exact_at(&mut raw, record_offset(slot))?;
         match decode(&raw, slot) {
-            Some(Ok(record)) => self.write(slot, &IndexRecord { pinned, ..record }),
+            Some(Ok(record)) => self.write(slot, &IndexRecord { pinned, pin_tag, ..record }),
             _ => Ok(()),
         }
     }
@@ -208,6 +210,7 @@ fn encode(r: &IndexRecord, slot: u32) -> [u8; RECORD_BYTES] {
     b[0] = STATE_LIVE;
     b[1] = (FLAG_PINNED * r.pinned as u8) | (FLAG_ENCRYPTED * r.encrypted as u8) | (FLAG_COPY * r.is_copy as u8);
     b[1] |= (FLAG_BACKED * r.is_backed as u8) | (FLAG_PUBLIC * r.is_public as u8);
+    b[2..4].copy_from_slice(&r.pin_tag.to_le_bytes());
     b[4..8].copy_from_slice(&r.len.to_le_bytes());
     b[8..24].copy_from_slice(&r.key.content.0);
     b[24..28].copy_from_slice(&r.key.index.to_le_bytes());
@@ -246,6 +249,7 @@ fn decode(b: &[u8], slot: u32) -> Option<std::result::Result<IndexRecord, ()>> {
         key: SegmentKey { content, index: u32_at(24) },
         len,
         pinned: b[1] & FLAG_PINNED != 0,
+        pin_tag: u16::from_le_bytes([b[2], b[3]]),
         encrypted: b[1] & FLAG_ENCRYPTED != 0,
         is_copy: b[1] & FLAG_COPY != 0,
         is_backed: b[1] & FLAG_BACKED != 0,
@@ -267,7 +271,7 @@ mod tests {
         #[test]
         fn records_round_trip_and_any_flipped_bit_is_found(
             content: [u8; 16], index: u32, len in 1u32..=SEGMENT_BYTES, pinned: bool, encrypted: bool, generation: u64,
-            is_public: bool,
+            is_public: bool, pin_tag: u16,
             expires_ms: u64, secret: u32, label: u64, seed: u32, slot in 0u32..1 << 20, bit in 0usize..RECORD_BYTES * 8
         ) {
             let mut sums = [0; GRANULES_PER_SEGMENT];
@@ -277,7 +281,7 @@ mod tests {
             let key = SegmentKey { content: ContentId(content), index };
             let is_copy = seed % 2 == 0;
             let is_backed = seed % 3 == 0;
-            let r = IndexRecord { key, len, pinned, encrypted, is_copy, is_backed, is_public, generation, expires_ms, secret, label, sums };
+            let r = IndexRecord { key, len, pinned, pin_tag, encrypted, is_copy, is_backed, is_public, generation, expires_ms, secret, label, sums };
             let mut raw = encode(&r, slot);
             prop_assert_eq!(decode(&raw, slot), Some(Ok(r)));
             prop_assert_eq!(decode(&raw, slot + 1), Some(Err(())), "a record in the wrong slot must be rejected");

@@ -54,6 +54,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use efc_common::block::SEGMENT_BYTES;
 use efc_common::id::SegmentKey;
+use efc_common::policy::PinMark;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 
@@ -116,6 +117,8 @@ pub struct StoreConfig {
 pub struct InsertOptions {
     /// Whether the segment is exempt from eviction and expiry.
     pub pinned: bool,
+    /// Which pin holds it then.
+    pub mark: PinMark,
     /// How long the entry lives after it is stored. If `None`, it never expires.
     pub ttl: Option<Duration>,
     /// The id of the dataset whose secret encrypts the segment on disk, or 0 for no dataset.
@@ -378,6 +381,13 @@ impl Store {
         self.tiers.slowest_for(key).map_or(0, |tier| tier.space_for(label).total_bytes / 8)
     }
 
+    /// Returns how many threads should write to the memory tier at once. Half of the cores stay for
+    /// the readers.
+    pub fn memory_writers(&self) -> usize {
+        let has_whole_files = self.tiers.memory.as_ref().is_some_and(|tier| tier.storage().folios.is_some());
+        if has_whole_files { (efc_common::host::cores() / 2).clamp(1, efc_proto::shared::WHOLE_FILES) } else { 1 }
+    }
+
     /// Returns whether the memory tier could store `bytes` more without evicting anything.
     fn has_memory(&self, bytes: u64) -> bool {
         self.tiers.memory.as_ref().is_some_and(|tier| bytes <= tier.space().free_bytes)
@@ -464,13 +474,12 @@ impl Store {
         let now_ms = self.tiers.clock.now_ms();
         let expires_ms = options.ttl.map_or(0, |ttl| now_ms.saturating_add(ttl.as_millis() as u64).max(1));
         let secret = self.tiers.secrets.as_ref().map_or(0, |s| s.id_for(options.dataset));
-        let pinned = options.pinned;
         Ok(PutRequest {
             key,
             pieces,
             len,
             sums,
-            pinned,
+            pin: options.pinned.then_some(options.mark),
             expires_ms,
             secret,
             label: options.label,
@@ -494,7 +503,7 @@ impl Store {
         let copies = self.writer.is_copying();
         let can_evict = |e: &SlabEntry| !copies || e.copy_resolved.load(Relaxed);
         let has_secret = self.tiers.secrets.as_ref().is_none_or(|secrets| secrets.has(request.secret));
-        let spares_hot = copies && has_secret && !request.pinned && self.writer.backlog_bytes() > 0;
+        let spares_hot = copies && has_secret && request.pin.is_none() && self.writer.backlog_bytes() > 0;
         let entry = memory.put(&PutRequest { spares_hot, ..*request }, &can_evict)?;
         self.writer.offer(&entry, if request.prefetched { Fetched::ByPrefetch } else { Fetched::OnDemand });
         Ok(entry)

@@ -69,18 +69,30 @@ impl Store {
         all.into_iter().map(|(key, _)| key).collect()
     }
 
+    /// Returns about how much the segments of [`Store::hottest_first`] take. Memory mostly repeats
+    /// what the disks have.
+    pub fn owned_bytes(&self) -> u64 {
+        let owned = |tier: &std::sync::Arc<super::Slab>| {
+            let stats = tier.stats();
+            if stats.segments == 0 { 0 } else { stats.used_bytes.saturating_sub(stats.copy_bytes) }
+        };
+        self.tiers.memory.iter().map(owned).sum::<u64>().max(self.tiers.disks.iter().map(owned).sum())
+    }
+
     /// Reads a segment with all that another store needs to keep it on the same terms. Returns
     /// `None` if it cannot be read. May block on a disk.
     pub fn export(&self, segment: &Segment) -> Option<Put> {
         let t = &*self.tiers;
         let entry = &segment.entry;
         let left_ms = entry.expires_ms.saturating_sub(t.clock.now_ms()).max(1);
+        let pin = t.all().find_map(|tier| tier.peek(&entry.key)?.pin());
         Some(Put {
             content: entry.key.content.0.to_vec().into(),
             index: entry.key.index,
             data: segment.read(0..segment.len()).ok()?,
             sums: segment.sums().to_vec(),
-            pinned: t.all().filter_map(|tier| tier.peek(&entry.key)).any(|copy| copy.pinned.load(Relaxed)),
+            pinned: pin.is_some(),
+            pin: pin.map(Into::into),
             ttl_ms: if entry.expires_ms == 0 { 0 } else { left_ms },
             dataset: t.secrets.as_ref().and_then(|secrets| secrets.dataset_of(entry.secret)),
             label: entry.label,
@@ -104,7 +116,8 @@ impl Store {
         let ttl = (put.ttl_ms > 0).then(|| Duration::from_millis(put.ttl_ms));
         let dataset = put.dataset.unwrap_or(0);
         let Put { pinned, label, is_public, .. } = put;
-        let options = InsertOptions { pinned, ttl, dataset, label, is_public, ..Default::default() };
+        let mark = put.pin.unwrap_or_default().into();
+        let options = InsertOptions { pinned, mark, ttl, dataset, label, is_public, ..Default::default() };
         match self.insert(key, &[put.data], &put.sums, options) {
             Inserted::Stored(_) => Ok(()),
             Inserted::Bypassed(why) => Err(Error::new(Kind::NoSpace, "not cached").with("reason", why.label())),

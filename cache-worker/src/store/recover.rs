@@ -28,7 +28,7 @@ use super::segment::{LargeFolios, Tier, slot_offset};
 use super::sharing::{TOKEN, TierShare};
 use super::slab::{INDEX_SLACK_SLOTS, Slab, SlabSpec, punch};
 use super::table::cost;
-use super::whole::WholeFile;
+use super::whole::WholeFiles;
 use super::{Clock, DiskTier, MemoryTier, check_quota};
 
 /// Opens tiers with the settings that all tiers of a store share.
@@ -42,7 +42,7 @@ pub(super) struct Opener {
 
 /// Creates the data file of a memory tier that has no directory, with large folios if possible.
 fn memory_files() -> Result<(File, Option<LargeFolios>)> {
-    match WholeFile::create().and_then(|whole| Ok((whole, Appender::create()?))) {
+    match WholeFiles::create().and_then(|whole| Ok((whole, Appender::create()?))) {
         Ok((whole, (appender, data))) => Ok((data, Some(LargeFolios { whole, appender }))),
         Err(e) => {
             tracing::info!(error = %e, "large folios are unavailable, so the memory tier will be slower");

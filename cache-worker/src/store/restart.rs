@@ -30,7 +30,7 @@ fn restart_keeps_segments_pins_and_expiry_times() {
             let ttl = Some(Duration::from_secs(600));
             insert_with(&store, n, InsertOptions { pinned: n == 5, ttl, ..Default::default() });
         }
-        store.pin(&key(6), true);
+        store.pin(&key(6), Some(Default::default()));
         insert_with(
             &store,
             300,

@@ -12,13 +12,14 @@ use std::fmt;
 use std::fs::File;
 use std::ops::{Deref, Range};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use efc_common::block::{GRANULE_BYTES, GRANULES_PER_SEGMENT, SEGMENT_BYTES};
 use efc_common::checksum::crc32c;
 use efc_common::id::SegmentKey;
+use efc_common::policy::PinMark;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
 use parking_lot::Mutex;
@@ -31,7 +32,7 @@ use super::mapping::Mapping;
 use super::policy::CopyTerms;
 use super::sharing::TierShare;
 use super::slab::Slab;
-use super::whole::WholeFile;
+use super::whole::WholeFiles;
 
 /// Identifies a cache tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -55,7 +56,7 @@ impl Tier {
 /// The layout of a memory tier that keeps its data in large folios (decision 0009).
 pub(super) struct LargeFolios {
     /// Holds the odd-numbered slots.
-    pub(super) whole: WholeFile,
+    pub(super) whole: WholeFiles,
     /// Places the even-numbered slots in the tier's data file.
     pub(super) appender: Appender,
 }
@@ -82,26 +83,25 @@ pub(super) struct SlabStorage {
 }
 
 impl SlabStorage {
-    /// Returns the file that contains `slot`.
-    pub(super) fn file(&self, slot: u32) -> &File {
-        self.whole_for(slot).map_or(&self.data, WholeFile::file)
+    /// Returns the file that has the data of `slot`, and the offset there.
+    pub(super) fn place(&self, slot: u32) -> (&File, u64) {
+        match &self.folios {
+            Some(folios) if WholeFiles::has(slot) => folios.whole.place(slot),
+            Some(folios) => (&self.data, folios.appender.offset(slot)),
+            None => (&self.data, slot_offset(slot)),
+        }
     }
 
-    /// Returns the file of full-size segments if it contains `slot`.
-    pub(super) fn whole_for(&self, slot: u32) -> Option<&WholeFile> {
+    /// Returns the files of full-size segments if they contain `slot`.
+    pub(super) fn whole_for(&self, slot: u32) -> Option<&WholeFiles> {
         let folios = self.folios.as_ref()?;
-        if WholeFile::has(slot) { Some(&folios.whole) } else { None }
+        if WholeFiles::has(slot) { Some(&folios.whole) } else { None }
     }
 
     /// Returns the appender if it places the data of `slot`.
     pub(super) fn appender_for(&self, slot: u32) -> Option<&Appender> {
         let folios = self.folios.as_ref()?;
-        if WholeFile::has(slot) { None } else { Some(&folios.appender) }
-    }
-
-    /// Returns the offset of the data of `slot` in its file.
-    pub(super) fn offset(&self, slot: u32) -> u64 {
-        self.appender_for(slot).map_or(slot_offset(slot), |appender| appender.offset(slot))
+        if WholeFiles::has(slot) { None } else { Some(&folios.appender) }
     }
 }
 
@@ -132,6 +132,8 @@ pub(super) struct SlabEntry {
     pub(super) is_public: bool,
     sums: [u32; GRANULES_PER_SEGMENT],
     pub(super) pinned: AtomicBool,
+    /// The tag and the round of a [`PinMark`]. Only modified while the slab's state is locked.
+    mark: [AtomicU16; 2],
     /// The [`CopyTerms`] of a copy, or 0. Only modified while the slab's state is locked.
     pub(super) copy: AtomicU32,
     /// The number of hits, up to 255. The second one may promote a disk entry to memory.
@@ -168,6 +170,7 @@ impl SlabEntry {
             is_public: r.is_public,
             sums: r.sums,
             pinned: AtomicBool::new(r.pinned),
+            mark: [r.pin_tag, 0].map(AtomicU16::new),
             copy: AtomicU32::new(copy.map_or(0, |terms| terms.0.get())),
             hits: AtomicU8::new(0),
             offered: AtomicBool::new(false),
@@ -178,6 +181,19 @@ impl SlabEntry {
 
     pub(super) fn storage(&self) -> &SlabStorage {
         &self.shared
+    }
+
+    /// Returns which pin holds the entry, if it is pinned.
+    pub(super) fn pin(&self) -> Option<PinMark> {
+        let [tag, round] = self.mark.each_ref().map(|part| part.load(Relaxed));
+        self.pinned.load(Relaxed).then_some(PinMark { tag, round })
+    }
+
+    pub(super) fn set_pin(&self, pin: Option<PinMark>) {
+        let mark = pin.unwrap_or_default();
+        self.mark[0].store(mark.tag, Relaxed);
+        self.mark[1].store(mark.round, Relaxed);
+        self.pinned.store(pin.is_some(), Relaxed);
     }
 
     pub(super) fn copy(&self) -> Option<CopyTerms> {
@@ -257,7 +273,10 @@ impl Segment {
         let e = self.entry.deref();
         match &e.backing {
             Some(backing) => (backing.file.as_fd(), slot_offset(e.key.index)),
-            None => (e.shared.file(e.slot).as_fd(), e.shared.offset(e.slot)),
+            None => {
+                let (file, at) = e.shared.place(e.slot);
+                (file.as_fd(), at)
+            }
         }
     }
 

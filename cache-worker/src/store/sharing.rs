@@ -7,7 +7,7 @@ use super::index::open_private;
 use super::segment::{SlabStorage, slot_offset};
 use super::slab::SLOTS_MAX;
 use super::table::cost;
-use super::whole::{WholeFile, allocated_bytes};
+use super::whole::{WholeFiles, allocated_bytes};
 use super::{Segment, Store, Tier};
 use efc_common::Result;
 use efc_common::id::SegmentKey;
@@ -33,7 +33,7 @@ pub(super) struct TierShare {
     pub(super) seals: Seals,
     /// The number is 0 if the tier has no directory.
     pub(super) terms: SharedDirectory,
-    /// Read-only descriptors of the data, the seals, and the [`WholeFile`] or the token.
+    /// Read-only descriptors of the data, the seals, and the [`WholeFiles`] or the token.
     files: Vec<OwnedFd>,
     /// The slots whose cached pages are a second copy, before and after the last
     /// [`Store::drop_doubled_pages`].
@@ -42,15 +42,17 @@ pub(super) struct TierShare {
 
 impl TierShare {
     /// The tier can grow to the size of the machine's memory, and each slot uses at least one page.
-    /// One seal per page is therefore enough. A [`WholeFile`] takes every other slot number, which
-    /// doubles that count. Unused seals cost no memory.
-    pub(super) fn of_memory(data: &File, whole: Option<&WholeFile>, quota: u64) -> Result<TierShare> {
+    /// One seal per page is therefore enough. The [`WholeFiles`] take every other slot number,
+    /// which doubles that count. Unused seals cost no memory.
+    pub(super) fn of_memory(data: &File, whole: Option<&WholeFiles>, quota: u64) -> Result<TierShare> {
         let machine = rustix::system::sysinfo();
         let most = quota.max(machine.totalram as u64 * machine.mem_unit as u64);
         let slots = (most / 4096 + 1).min(SLOTS_MAX as u64) as u32;
         let (seals, seals_file) = Seals::create(slots * (1 + whole.is_some() as u32))?;
         let mut files = vec![read_only(data)?, seals_file];
-        files.extend(whole.map(|whole| read_only(whole.file())).transpose()?);
+        for file in whole.into_iter().flat_map(WholeFiles::files) {
+            files.push(read_only(file)?);
+        }
         Ok(TierShare { seals, files, terms: SharedDirectory::default(), doubled: Mutex::default() })
     }
 

@@ -50,6 +50,7 @@ mod backed;
 mod eviction;
 mod failure;
 mod insertion;
+mod pins;
 
 pub(super) use insertion::{Fetched, PutRequest, well_formed};
 
@@ -262,8 +263,13 @@ impl Slab {
                 share.seals.break_seal(f.slot as u64);
             }
             let cleared = self.index.as_ref().map_or(Ok(()), |i| i.clear(f.slot));
-            let free =
-                |()| if f.len == 0 { Ok(()) } else { punch(self.shared.file(f.slot), self.shared.offset(f.slot), 1) };
+            let free = |()| {
+                if f.len == 0 {
+                    return Ok(());
+                }
+                let (file, at) = self.shared.place(f.slot);
+                punch(file, at, 1)
+            };
             match cleared.and_then(free) {
                 Ok(()) => done.push(f),
                 // The file system did not free the space, so it still counts as used.
@@ -316,30 +322,6 @@ impl Slab {
         }
         self.counters.removed(self.shared.tier, Removal::Requested, count);
         count
-    }
-
-    /// Pins or unpins an entry and returns whether it is present.
-    pub(super) fn pin(&self, key: &SegmentKey, pinned: bool) -> bool {
-        let mut guard = self.state.lock();
-        let s = &mut *guard;
-        let Some(entry) = s.find(key).cloned() else { return false };
-        if entry.pinned.swap(pinned, Relaxed) == pinned {
-            return true;
-        }
-        if pinned {
-            s.pinned += cost(entry.len);
-            s.policy.remove(entry.slot, cost(entry.len));
-            entry.copy.store(0, Relaxed);
-        } else {
-            s.pinned -= cost(entry.len);
-            s.policy.insert(entry.slot, entry.candidate());
-        }
-        drop(guard);
-        // Our reference keeps the slot from being reused while its record is rewritten.
-        if let Some(Err(e)) = self.index.as_ref().map(|i| i.set_pinned(entry.slot, pinned)) {
-            self.io_error(&e);
-        }
-        true
     }
 
     /// Returns the keys of all entries.

@@ -15,6 +15,8 @@ pub struct SegmentInfo {
     pub tier: Tier,
     /// Whether the segment is pinned in any tier.
     pub pinned: bool,
+    /// Whether a pin of the masters holds it.
+    pub is_managed: bool,
     /// Whether it is only a copy of another worker's segment.
     pub is_copy: bool,
 }

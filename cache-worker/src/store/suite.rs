@@ -227,7 +227,11 @@ fn pinned_entries_stay_and_are_listed() {
         for n in 0..8 {
             insert_with(&store, n, InsertOptions { pinned: n % 2 == 0, ..Default::default() });
         }
-        assert!(store.pin(&key(1), true) && store.pin(&key(0), false) && !store.pin(&key(60), true));
+        assert!(
+            store.pin(&key(1), Some(Default::default()))
+                && store.pin(&key(0), None)
+                && !store.pin(&key(60), Some(Default::default()))
+        );
         for n in 64..400 {
             insert(&store, n);
         }
@@ -489,7 +493,7 @@ fn check_against_model(place: TierKind, policy: Policy, ops: Vec<StoreOp>) -> st
                 model.remove(&n);
             }
             StoreOp::Pin(n, pinned) => {
-                if store.pin(&key(n), pinned) {
+                if store.pin(&key(n), pinned.then(Default::default)) {
                     prop_assert!(model.insert(n, pinned).is_some());
                 } else {
                     prop_assert!(model.remove(&n) != Some(true));

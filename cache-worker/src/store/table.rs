@@ -15,7 +15,7 @@ use efc_common::id::{ContentId, SegmentKey};
 use super::backing::Backed;
 use super::policy::{Candidate, CopyTerms, Partitions};
 use super::segment::SlabEntry;
-use super::whole::WholeFile;
+use super::whole::WholeFiles;
 
 /// The allocation unit of a tmpfs, which is at least that of a disk. Some arm64 kernels have pages
 /// of 64 KiB, so that small files would otherwise take many times their quota.
@@ -97,7 +97,7 @@ impl SlotAllocator {
 
     /// Makes a punched slot available again.
     pub(super) fn release(&mut self, slot: u32) {
-        self.punched[self.kind(WholeFile::has(slot))].push(slot);
+        self.punched[self.kind(WholeFiles::has(slot))].push(slot);
     }
 
     /// Returns the number of slots whose overhead counts against the quota. Normally, every slot
@@ -131,6 +131,8 @@ pub(super) struct SlabTable {
     /// The size of the entries in the table, plus the space claimed by inserts in progress.
     pub(super) resident: u64,
     pub(super) pinned: u64,
+    /// The number of entries that each pin holds.
+    pub(super) pin_tags: HashMap<u16, u64>,
     pub(super) generation: u64,
     /// When an entry was last evicted to free space, on the store's clock.
     pub(super) evicted_ms: u64,
@@ -167,6 +169,7 @@ impl SlabTable {
             used: 0,
             resident: 0,
             pinned: 0,
+            pin_tags: HashMap::new(),
             generation: 0,
             evicted_ms: 0,
             copy_hits: HashSet::new(),
@@ -204,13 +207,26 @@ impl SlabTable {
     /// Updates the byte counts for an entry that was just removed from the table and the policy. If
     /// it was in a backing file, the rest of that file goes too.
     pub(super) fn forget(&mut self, entry: &SlabEntry) {
-        let bytes = cost(entry.len);
-        self.resident -= bytes;
-        if entry.pinned.load(Relaxed) {
-            self.pinned -= bytes;
-        }
+        self.resident -= cost(entry.len);
+        self.count_pin(entry, false);
         if let Some(backing) = &entry.backing {
             self.retire(backing);
+        }
+    }
+
+    /// Adds a pinned entry to the totals, or takes it out of them.
+    pub(super) fn count_pin(&mut self, entry: &SlabEntry, is_added: bool) {
+        let Some(mark) = entry.pin() else { return };
+        let entries = self.pin_tags.entry(mark.tag).or_default();
+        if is_added {
+            self.pinned += cost(entry.len);
+            *entries += 1;
+        } else {
+            self.pinned -= cost(entry.len);
+            *entries -= 1;
+        }
+        if *entries == 0 {
+            self.pin_tags.remove(&mark.tag);
         }
     }
 
@@ -221,9 +237,8 @@ impl SlabTable {
             self.slots.resize(at + 1, None);
         }
         self.map.insert(entry.key, entry.slot);
-        if entry.pinned.load(Relaxed) {
-            self.pinned += cost(entry.len);
-        } else {
+        self.count_pin(&entry, true);
+        if !entry.pinned.load(Relaxed) {
             self.policy.insert(entry.slot, candidate);
         }
         if let Some(backing) = &entry.backing {

@@ -308,7 +308,7 @@ fn pinned_segments_are_stored_on_disk_if_available() {
     }
     insert(&store, 100);
     store.flush();
-    assert!(store.pin(&key(100), true) && store.pin(&key(3), false));
+    assert!(store.pin(&key(100), Some(Default::default())) && store.pin(&key(3), None));
     store.evict_all();
     let left: Vec<u64> = (0..128).filter(|n| tier_of(&store, *n).is_some()).collect();
     assert_eq!(left, (0..60).filter(|n| *n != 3).chain([100]).collect::<Vec<_>>());
@@ -361,6 +361,7 @@ fn table_uses_at_most_340_bytes_per_segment() {
             key: key(n as u64),
             len: SEGMENT_BYTES,
             pinned: false,
+            pin_tag: 0,
             encrypted: false,
             is_copy: false,
             is_backed: false,

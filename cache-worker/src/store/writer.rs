@@ -370,9 +370,9 @@ impl WriterState {
     fn copy(&self, job: &Job, target: &Slab, buffer: &mut Vec<u8>) {
         let entry = job.entry();
         let promote = matches!(job, Job::Promote(_));
-        let pinned = !promote && entry.pinned.load(Relaxed);
+        let pin = entry.pin().filter(|_| !promote);
         // The target may have filled up since its policy admitted the entry, so ask it again.
-        if !(pinned || target.admits(entry, None)) {
+        if !(pin.is_some() || target.admits(entry, None)) {
             return;
         }
         let segment = Segment { entry: entry.clone() };
@@ -382,7 +382,7 @@ impl WriterState {
         }
         let pieces = [&buffer[..]];
         let hits = if promote { 0 } else { entry.hits() };
-        let request = PutRequest { pinned, hits, ..PutRequest::moving(entry, &pieces) };
+        let request = PutRequest { pin, hits, ..PutRequest::moving(entry, &pieces) };
         let can_evict = |e: &SlabEntry| !promote || e.copy_resolved.load(Relaxed);
         match target.put(&request, &can_evict) {
             Ok(copy) => {
@@ -390,11 +390,11 @@ impl WriterState {
                 // A memory copy of a disk entry need not be written to disk.
                 copy.offered.store(promote, Relaxed);
                 copy.copy_resolved.store(promote, Relaxed);
-                if request.pinned
+                if pin.is_some()
                     && let Some(memory) = &self.tiers.memory
                 {
                     // Only the disk copy needs to stay pinned.
-                    memory.pin(&entry.key, false);
+                    memory.pin(&entry.key, None);
                 }
             }
             Err(reason) if target.tier() != Tier::Memory => self.tiers.counters.bypassed(reason),

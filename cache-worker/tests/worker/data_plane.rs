@@ -32,6 +32,7 @@ fn with_version(file: &FileRef, version: &str) -> FileRef {
 
 fn read_request(file: &FileRef, range: Range<u64>) -> data::Read {
     data::Read {
+        pin: None,
         user: None,
         slot: 1,
         locator: file.locator.clone(),
@@ -42,8 +43,6 @@ fn read_request(file: &FileRef, range: Range<u64>) -> data::Read {
         fill_only: false,
         cached_only: false,
         by_location: false,
-        knows_appended: true,
-        needs_memory: false,
         via: 0,
         place: None,
     }
@@ -217,11 +216,7 @@ async fn a_batch_of_128_small_files_is_one_request_and_bad_items_fail_alone() {
     items.push(read_request(&changed, 0..changed.size));
     for pass in 0..2 {
         let mut replies = c
-            .request(
-                data::ReadMany { items: items.clone(), ..Default::default() }.into(),
-                Duration::from_secs(10),
-                64 << 20,
-            )
+            .request(data::ReadMany { items: items.clone() }.into(), Duration::from_secs(10), 64 << 20)
             .await
             .expect("ask");
         let mut got = vec![Vec::new(); 126];
@@ -244,6 +239,39 @@ async fn a_batch_of_128_small_files_is_one_request_and_bad_items_fail_alone() {
     }
     // The second pass only fetched the two failing items again.
     assert_eq!(origin.read_count(), 128 + 2);
+}
+
+/// Starts a worker that only says that it has another protocol version, and returns its address.
+async fn foreign_worker() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let address = listener.local_addr().expect("address").to_string();
+    let hello = data::Hello { protocol: PROTOCOL_VERSION + 1, ..Default::default() };
+    let greeting = frame::encode_head(0, 0, &hello.into(), 0).expect("encode");
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = listener.accept().await {
+            drop(frame::read_frame(&mut socket).await);
+            drop(socket.write_all(&greeting).await);
+        }
+    });
+    address
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_worker_stands_in_for_owners_of_another_version() {
+    let origin = FakeOrigin::new();
+    let files = Vec::from_iter((0..20).map(|n| origin.put(&format!("f{n}"), "1", pattern(n, 100))));
+    let foreign = foreign_worker().await;
+    let mut members = Vec::from_iter((0..5).map(|n| member(&format!("old{n}"), &foreign)));
+    let refused = read(&peers_with(members.clone(), options()), &files[0], 0..100).await;
+    assert!(refused.is_err_and(|e| e.is(Kind::Unavailable)), "the caller must go to the origin");
+
+    let worker = start(config("new", memory(64 << 20)), &origin).await;
+    members.push(member("new", worker.addr()));
+    let peers = peers_with(members, options());
+    for (n, file) in (0..).zip(&files) {
+        assert!(read(&peers, file, 0..100).await.expect("read").0 == pattern(n, 100));
+    }
+    assert_eq!(origin.read_count(), files.len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

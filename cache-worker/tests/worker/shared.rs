@@ -162,7 +162,7 @@ async fn spliced_data_survives_its_eviction_and_evicted_data_is_not_spliced() {
 }
 
 fn to_prefetch(file: &FileRef) -> PrefetchItem {
-    PrefetchItem { file: file.clone(), offset: 0 }
+    PrefetchItem { file: file.clone(), offset: 0, may_fetch: true }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -171,7 +171,7 @@ async fn a_prefetched_file_needs_no_request_and_only_its_first_read_counts_as_a_
     let (_worker, _, peers) = local_worker(dir.path(), 128 << 20, &origin).await;
     let data = pattern(1, (SEG + 777) as usize);
     let [mine, taken] = ["mine", "taken"].map(|name| origin.put(name, "1", data.clone()));
-    peers.prefetch(&[to_prefetch(&mine), to_prefetch(&taken)]).await.expect("prefetch");
+    peers.prefetch(&[&to_prefetch(&mine), &to_prefetch(&taken)]).await.expect("prefetch");
     let is_first = |file: &FileRef| peers.read_shared(file.content, &(0..file.size), Some).map(|read| read.prefetched);
     assert_eq!([is_first(&mine), is_first(&mine)], [Some(true), Some(false)]);
     assert!(read_shared(&peers, &mine, 0..mine.size) == Some(data));
@@ -225,18 +225,7 @@ async fn a_full_tier_without_a_disk_sends_the_data_that_it_has_just_fetched() {
 /// Builds a request for the locations of the first `length` bytes of `file`.
 fn by_location(file: &FileRef, length: u32) -> Message {
     let FileRef { locator, version, size, .. } = file.clone();
-    data::Read {
-        slot: 1,
-        locator,
-        version,
-        size,
-        length,
-        by_location: true,
-        knows_appended: true,
-        needs_memory: false,
-        ..Default::default()
-    }
-    .into()
+    data::Read { slot: 1, locator, version, size, length, by_location: true, ..Default::default() }.into()
 }
 
 /// The memory tier holds an eighth of the data, so slots are constantly reused while clients read

@@ -233,6 +233,7 @@ pub(crate) async fn start(config: WorkerConfig, origin: &Arc<FakeOrigin>) -> Wor
 pub(crate) fn file_ref(name: &str, version: &str, size: u64) -> FileRef {
     let (locator, version) = (Bytes::from(name.to_string()), Bytes::from(version.to_string()));
     FileRef {
+        pin: None,
         content: ContentId::new(spec("/t").id(), &locator, &version, size),
         locator,
         version,

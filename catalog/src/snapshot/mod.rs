@@ -15,6 +15,7 @@ mod checksums;
 mod diff;
 mod index;
 mod manifest;
+mod open;
 mod page;
 mod scan;
 mod sort;
@@ -31,6 +32,7 @@ pub use checksums::Checksums;
 pub use diff::{Difference, diff};
 pub use index::Index;
 pub use manifest::Manifest;
+pub use open::{index_store, open_index, open_tree};
 pub use page::{BLOCK_BYTES, IndexEntry, Totals};
 pub use store::IndexStore;
 

@@ -3,6 +3,9 @@
 //! Directories are processed recursively. Workers store files as 256 KiB *segments* in memory and
 //! disk *tiers*.
 
+mod pins;
+
+use crate::as_user::{self, UserFile};
 use crate::context::Context;
 use crate::data_path::{DataPath, StoreArgs};
 use crate::dataset::{DatasetFile, cluster_of, each_file};
@@ -11,8 +14,10 @@ use crate::progress::{Failure, Progress};
 use crate::table::TextTable;
 use clap::{Args, Subcommand};
 use efc_common::cli::warn;
+use efc_common::read_list::WHOLE;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
+use efc_fuse::questions::Question;
 use efc_proto::control::WorkerInfo;
 use efc_proto::data::{self, manage::Action};
 use efc_proto::frame::Message;
@@ -34,15 +39,18 @@ pub(crate) enum CacheCommand {
     Stat(PathsArgs),
     /// Remove data from the cache; the next read fetches it again.
     #[command(after_help = "Examples:\n  efc cache evict dataset://images/old\n  efc cache evict --all")]
-    Evict(EvictArgs),
-    /// Protect the cached data of files from eviction; warm them up first.
-    #[command(after_help = "Example: efc warmup dataset://images/hot && efc cache pin dataset://images/hot")]
+    Evict(PathsOrAll),
+    /// Keep files cached. The cluster loads what is missing, also after a failure or a change.
+    #[command(after_help = "Example: efc cache pin dataset://models/llama")]
     #[command(mut_arg("paths", |paths| paths.required(true)))]
     Pin(PathsArgs),
-    /// Let pinned files be evicted again.
-    #[command(after_help = "Example: efc cache unpin dataset://images/hot")]
-    #[command(mut_arg("paths", |paths| paths.required(true)))]
-    Unpin(PathsArgs),
+    /// List the pins, and how much of each is cached.
+    #[command(after_help = "Example: efc cache pins --json")]
+    Pins,
+    /// Remove the pins at and below some paths. Their data stays until its space is needed.
+    #[command(after_help = "Examples:\n  efc cache unpin dataset://models/llama\n  efc cache unpin --all")]
+    #[command(mut_arg("all", |all| all.help("Remove the pins of all paths. Pinned datasets stay pinned")))]
+    Unpin(PathsOrAll),
 }
 
 #[derive(Debug, Args)]
@@ -55,7 +63,7 @@ pub(crate) struct PathsArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct EvictArgs {
+pub(crate) struct PathsOrAll {
     #[command(flatten)]
     of: PathsArgs,
     /// Evict all unpinned data from every worker.
@@ -140,6 +148,9 @@ struct FilesReport {
     cached_bytes: u64,
     /// The part of `cached_bytes` that is now pinned.
     pinned_bytes: u64,
+    /// The pins that were added or removed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pins: Vec<String>,
     /// The number of paths that failed.
     failed: u64,
     /// The first 10,000 failures.
@@ -153,7 +164,9 @@ pub(crate) async fn run(context: &Context, command: CacheCommand) -> Result<()> 
         CacheCommand::Stat(a) => run_on_files(context, "stat", Action::Stat, &a).await,
         CacheCommand::Evict(a) => run_on_files(context, "evict", Action::Evict, &a.of).await,
         CacheCommand::Pin(a) => run_on_files(context, "pin", Action::Pin, &a).await,
-        CacheCommand::Unpin(a) => run_on_files(context, "unpin", Action::Unpin, &a).await,
+        CacheCommand::Pins => pins::list(context).await,
+        CacheCommand::Unpin(a) if a.all => pins::remove_all(context).await,
+        CacheCommand::Unpin(a) => run_on_files(context, "unpin", Action::Unpin, &a.of).await,
     }
 }
 
@@ -266,24 +279,39 @@ fn workers_table(r: &CacheReport) -> String {
 
 async fn run_on_files(context: &Context, name: &'static str, action: Action, args: &PathsArgs) -> Result<()> {
     let paths = args.paths.iter().map(DataPath::parse).collect::<Result<Vec<_>>>()?;
-    let cluster = cluster_of(context, &paths).await?;
-    if cluster.ring.is_empty() {
-        return Err(Error::new(
-            Kind::Unavailable,
-            "the cluster has no live cache worker; `efc workers` lists all workers",
-        ));
-    }
     let progress = Progress::new();
     let sum: [AtomicU64; 3] = Default::default();
-    let cancelled = progress
-        .drive(async {
-            let work = async |files: BoxStream<'static, DatasetFile>| {
-                files.for_each_concurrent(CONCURRENT_FILES, async |f| manage(&f, action, &sum, &progress).await).await;
-            };
-            each_file((context, &args.store), &cluster, &paths, &progress, work).await;
+    let mut pins = Vec::new();
+    let cancelled = if action == Action::Stat && paths.iter().all(|path| path.root.is_foreign()) {
+        progress.drive(stat_as_user(args, &sum, &progress)).await?
+    } else {
+        let cluster = cluster_of(context, &paths).await?;
+        if cluster.ring.is_empty() && action != Action::Unpin {
+            return Err(Error::new(
+                Kind::Unavailable,
+                "the cluster has no live cache worker; `efc workers` lists all workers",
+            ));
+        }
+        let store = (context, &args.store);
+        let mut walks = vec![(paths.clone(), None)];
+        if matches!(action, Action::Pin | Action::Unpin) {
+            (walks, pins) = pins::change(store, &cluster, paths, action).await?;
+        }
+        let work = async {
+            for (paths, pin) in walks {
+                let manage = async |mut found: DatasetFile| {
+                    found.file.pin = pin;
+                    manage(&found, action, &sum, &progress).await;
+                };
+                let work = async |files: BoxStream<'static, DatasetFile>| {
+                    files.for_each_concurrent(CONCURRENT_FILES, manage).await
+                };
+                each_file(store, &cluster, &paths, &progress, work).await;
+            }
             Ok(())
-        })
-        .await?;
+        };
+        progress.drive(work).await?
+    };
     let (failed, errors) = progress.failures();
     let report = FilesReport {
         action: name,
@@ -293,6 +321,7 @@ async fn run_on_files(context: &Context, name: &'static str, action: Action, arg
         segments: sum[0].load(Relaxed),
         cached_bytes: sum[1].load(Relaxed),
         pinned_bytes: sum[2].load(Relaxed),
+        pins,
         failed,
         errors,
     };
@@ -300,19 +329,30 @@ async fn run_on_files(context: &Context, name: &'static str, action: Action, arg
     progress.verdict(cancelled, "managed")
 }
 
-/// Applies `action` to one file. `sum` accumulates segments, cached bytes and pinned bytes.
+async fn stat_as_user(args: &PathsArgs, sum: &[AtomicU64; 3], progress: &Progress) -> Result<()> {
+    let paths = args.paths.iter().map(|path| (path.into(), vec![WHOLE])).collect();
+    let stat = async |file: &UserFile| {
+        file.ask([Question::Cached].into_iter(), |_, found| count(file.size, found, sum, progress)).await
+    };
+    as_user::each_file(paths, progress, stat).await;
+    Ok(())
+}
+
+/// Applies `action` to one file.
 async fn manage(found: &DatasetFile, action: Action, sum: &[AtomicU64; 3], progress: &Progress) {
-    let size = found.file.size;
     match found.origin.peers.manage(&found.file, action).await {
-        Ok(m) => {
-            for (n, add) in sum.iter().zip([m.segments, m.bytes, m.pinned_bytes]) {
-                n.fetch_add(add, Relaxed);
-            }
-            progress.bytes.fetch_add(size, Relaxed);
-            progress.files.fetch_add(u64::from(m.bytes >= size), Relaxed);
-        }
+        Ok(m) => count(found.file.size, [m.segments, m.bytes, m.pinned_bytes], sum, progress),
         Err(e) => progress.fail(&found.path, &e),
     }
+}
+
+/// Adds the segments, the cached bytes and the pinned bytes of a file to `sum`.
+fn count(size: u64, found: [u64; 3], sum: &[AtomicU64; 3], progress: &Progress) {
+    for (total, amount) in sum.iter().zip(found) {
+        total.fetch_add(amount, Relaxed);
+    }
+    progress.bytes.fetch_add(size, Relaxed);
+    progress.files.fetch_add(u64::from(found[1] >= size), Relaxed);
 }
 
 fn files_text(r: &FilesReport) -> String {
@@ -324,8 +364,12 @@ fn files_text(r: &FilesReport) -> String {
     };
     let pinned =
         if r.action == "stat" { format!(", {} of it pinned", show_bytes(r.pinned_bytes)) } else { String::new() };
+    let next = match r.action {
+        "pin" if r.cached_bytes < r.bytes => "\nthe cluster is loading the rest; `efc cache pins` shows its progress",
+        _ => "",
+    };
     format!(
-        "{} files of {}: {did} {} ({}) in {} segments{pinned}; {} complete files",
+        "{} files of {}: {did} {} ({}) in {} segments{pinned}; {} complete files{next}",
         r.files,
         show_bytes(r.bytes),
         show_bytes(r.cached_bytes),

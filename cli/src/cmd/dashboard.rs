@@ -127,8 +127,8 @@ pub(crate) async fn open(context: &Context, args: DashboardArgs) -> Result<()> {
 /// localhost.
 async fn address(master: &MasterClient, has_certificate: bool) -> Result<String> {
     let status = master.status().await?;
-    let too_old = |_| Error::new(Kind::Unsupported, "the masters are too old to have a dashboard");
-    let http: SocketAddr = status.http.parse().map_err(too_old)?;
+    let malformed = |e| Error::new(Kind::Corrupt, "the master reports an invalid HTTP address").caused_by(e);
+    let http: SocketAddr = status.http.parse().map_err(malformed)?;
     let own = status.masters.iter().find(|m| m.node == status.node).and_then(|m| m.addr.rsplit_once(':'));
     let host = own.map_or("localhost", |(host, _)| host);
     let port = http.port();

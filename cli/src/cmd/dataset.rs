@@ -1,7 +1,9 @@
-//! `efc dataset`: creates, lists, shows and deletes datasets.
+//! `efc dataset`: creates, lists, shows, changes and deletes datasets.
 //!
 //! A dataset is a named set of sources with a consistency and cache policy. `show` prints the same
 //! JSON format that `create --from-file` reads.
+
+mod set;
 
 use crate::context::Context;
 use crate::data_path::{StoreArgs, dataset_name, find, get, source_of};
@@ -11,9 +13,9 @@ use clap::{Args, Subcommand};
 use efc_backend::connect::connect_counted;
 use efc_common::cli::warn;
 use efc_common::error::Context as _;
+use efc_common::policy::parse_ttl_seconds;
 use efc_common::source::{SecretRef, SourceSpec, kind_of};
 use efc_common::text_file::{SETTINGS_BYTES_MAX, TextFile};
-use efc_common::units::parse_duration;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control;
 use efc_proto::telemetry::MirrorStatus;
@@ -46,6 +48,10 @@ pub(crate) enum DatasetCommand {
     /// Show a dataset; `create --from-file` accepts the JSON output.
     #[command(after_help = "Example: efc dataset show images --json > dataset.json")]
     Show(ShowArgs),
+    /// Change a dataset's credentials, limits or cache policy. Its mounts follow within seconds.
+    #[command(after_help = "Examples:\n  efc dataset set images --secret dir:/etc/efc/new-keys\n  efc dataset set \
+            images --pin --ttl 7d\n  efc dataset set images -o bandwidth=200MiB")]
+    Set(set::EditArgs),
     /// Delete a dataset and free its cached data. Its data at the origin is kept.
     #[command(after_help = "Example: efc dataset delete images --yes")]
     Delete(DeleteArgs),
@@ -76,7 +82,7 @@ pub(crate) struct CreateArgs {
     /// Expire cached data after this time, for example 7d (default: never).
     #[arg(long, value_name = "TIME", conflicts_with = "from_file")]
     ttl: Option<String>,
-    /// Never evict the dataset's cached files. Load them with `efc warmup`.
+    /// Keep all of the dataset cached. The cluster loads it by itself.
     #[arg(long, conflicts_with = "from_file")]
     pin: bool,
     /// Read the definition from a JSON file (`-` for stdin); NAME overrides the name in it.
@@ -131,7 +137,7 @@ pub(crate) struct Cache {
     /// The time after which cached data expires. 0 means never.
     #[serde(default)]
     ttl_seconds: u64,
-    /// Whether warm-ups pin the data that they load.
+    /// Whether the cluster keeps all of the dataset cached.
     #[serde(default)]
     pin: bool,
 }
@@ -185,7 +191,7 @@ pub(crate) async fn run(context: &Context, command: DatasetCommand) -> Result<()
         DatasetCommand::Create(a) => {
             let wanted = from_args(*a)?.to_wire()?;
             let master = context.master()?;
-            let doubts = try_join_all(wanted.mounts.iter().map(check_source)).await?;
+            let doubts = try_join_all(wanted.mounts.iter().map(|mount| check_source(mount, "created"))).await?;
             let created = master.create_dataset(wanted).await?;
             for doubt in doubts.iter().flatten() {
                 warn(doubt);
@@ -202,6 +208,7 @@ pub(crate) async fn run(context: &Context, command: DatasetCommand) -> Result<()
         DatasetCommand::Show(a) => {
             context.print(&Dataset::from_wire(find(&context.master()?, &a.name, true).await?)?, show_table)
         }
+        DatasetCommand::Set(a) => set::run(context, a).await,
         DatasetCommand::Delete(a) => delete(context, &a).await,
     }
 }
@@ -210,8 +217,13 @@ pub(crate) async fn run(context: &Context, command: DatasetCommand) -> Result<()
 ///
 /// This host may lack the network, the files or the identity that the mounts have. Any other
 /// failure therefore only returns a warning.
-async fn check_source(mount: &control::Mount) -> Result<Option<String>> {
+async fn check_source(mount: &control::Mount, done: &str) -> Result<Option<String>> {
     let spec = SourceSpec::from_record(&mount.source_json)?;
+    if let SecretRef::Dir(dir) = &spec.secret
+        && !std::path::Path::new(dir).is_dir()
+    {
+        return Ok(Some(format!("this host has no directory {dir}; each worker and each mount needs the keys there")));
+    }
     let open = async {
         let origin = connect_counted(&spec, None).await?;
         Ok(doubt_prefix(&spec, &origin, &origin.backend.root().await?).await)
@@ -227,7 +239,7 @@ async fn check_source(mount: &control::Mount) -> Result<Option<String>> {
         _ => false,
     };
     if is_mistake {
-        return Err(e).context(format!("the dataset was not created, because {} cannot be opened", spec.url()));
+        return Err(e).context(format!("the dataset was not {done}, because {} cannot be opened", spec.url()));
     }
     Ok(Some(format!("{} cannot be opened from this host: {e}", spec.url())))
 }
@@ -270,7 +282,7 @@ fn from_args(args: CreateArgs) -> Result<Dataset> {
         return Ok(d);
     }
     let ttl_seconds = match &args.ttl {
-        Some(text) => parse_duration(text).context("--ttl")?.as_secs(),
+        Some(text) => parse_ttl_seconds(text).context("--ttl")?,
         None => 0,
     };
     let source = args.source.unwrap_or_default();
@@ -306,9 +318,7 @@ impl Dataset {
             mounts,
             consistency: self.consistency.clone(),
             cache: Some(control::CachePolicy { ttl_seconds: self.cache.ttl_seconds, pin: self.cache.pin }),
-            created_ms: 0,
-            id: 0,
-            mirror_status: None,
+            ..Default::default()
         })
     }
 
@@ -356,8 +366,7 @@ impl DatasetMount {
             }
             spec.mirror = Some(mirror.into());
         }
-        let source_json = serde_json::to_string(&spec)
-            .map_err(|e| Error::new(Kind::Invalid, format!("cannot encode source {}", self.source)).caused_by(e))?;
+        let source_json = spec.to_record()?;
         Ok(control::Mount { path: self.path.clone(), source_json, read_only: true })
     }
 }

@@ -110,6 +110,10 @@ pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<()> {
         let spec = DataPath::parse(source)?.locate(context, &args.store).await?.into_source();
         let origin = connect_counted(&spec, None).await?;
         report.credentials = origin.signer.as_ref().map(Signer::identity);
+        report.findings.push(match efc_sync::check_undo(&origin).await {
+            Ok(_) => Finding { ok: true, text: "`efc undo` can bring back what was removed or changed".into() },
+            Err(e) => Finding { ok: false, text: format!("`efc undo` does not work here: {e}") },
+        });
         if args.try_writes {
             report.checks = store::examine(&spec).await?;
         } else {

@@ -16,6 +16,7 @@ mod snapshot;
 mod status;
 mod sync;
 mod token;
+mod undo;
 mod volume;
 mod warmup;
 mod why;
@@ -34,6 +35,9 @@ pub(crate) enum AdminCommand {
     Status {
         #[command(flatten)]
         context: Context,
+        /// Exit with an error if there is any warning
+        #[arg(long)]
+        check: bool,
     },
     /// List the masters; add or remove one, or rebuild their group
     Masters {
@@ -76,7 +80,7 @@ pub(crate) enum AdminCommand {
         #[command(flatten)]
         context: Context,
     },
-    /// Create, list, show and delete datasets
+    /// Create, list, show, change and delete datasets
     Dataset {
         #[command(flatten)]
         context: Context,
@@ -96,6 +100,13 @@ pub(crate) enum AdminCommand {
         context: Context,
         #[command(flatten)]
         args: sync::SyncArgs,
+    },
+    /// Bring back what a bucket with versioning had at an earlier time
+    Undo {
+        #[command(flatten)]
+        context: Context,
+        #[command(flatten)]
+        args: undo::UndoArgs,
     },
     /// Manage volumes, which are directories with quotas and rate limits
     Volume {
@@ -179,7 +190,7 @@ impl AdminCommand {
         let runtime = runtime.enable_all().build()?;
         let done = runtime.block_on(async {
             match self {
-                AdminCommand::Status { context } => status::run(&context).await,
+                AdminCommand::Status { context, check } => status::run(&context, check).await,
                 AdminCommand::Masters { context, args } => masters::run(&context, args).await,
                 AdminCommand::Backup { context, args } => backup::save(&context, args).await,
                 AdminCommand::Restore { context, args } => backup::restore(&context, args).await,
@@ -189,6 +200,7 @@ impl AdminCommand {
                 AdminCommand::Dataset { context, command } => dataset::run(&context, command).await,
                 AdminCommand::Snapshot { context, command } => snapshot::run(&context, command).await,
                 AdminCommand::Sync { context, args } => sync::run(&context, args).await,
+                AdminCommand::Undo { context, args } => undo::run(context, args).await,
                 AdminCommand::Volume { context, command } => volume::run(&context, command).await,
                 AdminCommand::Warmup { context, args } => warmup::run(&context, args).await,
                 AdminCommand::Cache { context, command } => cache::run(&context, command).await,

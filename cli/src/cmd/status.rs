@@ -1,15 +1,15 @@
 //! `efc status`: shows the health of the cluster.
 //!
 //! It fetches the leader's view of the master group, and then contacts each master to check that it
-//! responds.
+//! responds. Its other warnings are the leader's alerts, which the dashboard shows too.
 
 use crate::context::Context;
 use crate::output::fields;
 use crate::table::TextTable;
 use efc_client::master::{MasterClient, NO_LEADER_CURE};
-use efc_common::Result;
 use efc_common::cli::warn;
-use efc_proto::control::StatusReply;
+use efc_common::{Error, Kind, Result};
+use efc_proto::control::{Alert, StatusReply};
 use futures::future::join_all;
 use serde::Serialize;
 use std::time::Duration;
@@ -63,12 +63,24 @@ pub(crate) struct MasterRow {
     error: Option<String>,
 }
 
-pub(crate) async fn run(context: &Context) -> Result<()> {
+pub(crate) async fn run(context: &Context, check: bool) -> Result<()> {
     let report = fetch_status(&context.master()?).await?;
     for w in &report.warnings {
         warn(w);
     }
-    context.print(&report, table)
+    context.print(&report, table)?;
+    if check && !report.warnings.is_empty() {
+        return Err(Error::new(Kind::Unavailable, "the cluster is not healthy; see the warnings above"));
+    }
+    Ok(())
+}
+
+/// Returns a warning for each of the leader's alerts that this command cannot see by itself.
+async fn alerts(client: &MasterClient) -> Result<Vec<String>> {
+    let is_own = |alert: &Alert| alert.cause.starts_with("master-") || alert.cause == "no-leader";
+    let all = client.list_alerts().await?.into_iter().filter(|alert| !alert.is_notice && !is_own(alert));
+    let subject = |alert: &Alert| if alert.subject.is_empty() { String::new() } else { format!("{}: ", alert.subject) };
+    Ok(all.map(|alert| format!("{}{} {}", subject(&alert), alert.text, alert.cure)).collect())
 }
 
 /// Fetches the status of the group, and then that of each master.
@@ -84,8 +96,15 @@ pub(crate) async fn fetch_status(client: &MasterClient) -> Result<StatusReport> 
             warnings.push(format!("master {} at {} does not answer: {e}", m.node, m.addr));
         }
     }
-    if let Some(when) = efc_trust::ends_soon(group.certificates_end) {
-        warnings.push(format!("a certificate of the cluster {when}; the dashboard names its holder"));
+    match if group.leader { Some(alerts(client).await) } else { None } {
+        Some(Ok(alerts)) => warnings.extend(alerts),
+        failed => {
+            // Tenants and workers may not see the alerts.
+            let unexpected = failed.and_then(Result::err).filter(|e| !e.is(Kind::PermissionDenied));
+            warnings.extend(unexpected.map(|e| format!("the leader does not tell its alerts: {e}")));
+            let end = efc_trust::ends_soon(group.certificates_end);
+            warnings.extend(end.map(|when| format!("a certificate of the cluster {when}")));
+        }
     }
     if let Some(when) = efc_trust::ends_soon(client.trust().certificate_end()) {
         warnings.push(format!("your own certificate {when}"));

@@ -5,16 +5,20 @@
 //! fails unless all the data is still cached when it ends.
 //!
 //! This process walks datasets and URLs itself. For a path in a mount, it delegates the warm-up to
-//! the mount process, which has the keys.
+//! the mount process, which has the keys. With `--background`, the masters take care of it.
 
+mod jobs;
+
+use crate::as_user::{self, UserFile};
 use crate::context::Context;
 use crate::data_path::{self, DataPath, Root, Sources, StoreArgs};
 use crate::dataset::{DatasetFile, DatasetSource, each_file};
 use crate::mounts::{self, WarmupUpdate};
 use crate::progress::{Failure, Progress};
 use clap::Args;
+use efc_catalog::job::track;
 use efc_catalog::trace::TraceName;
-use efc_catalog::warm::{Loaded, Walk, WarmTarget, part_of, track};
+use efc_catalog::warm::{Loaded, Walk, WarmTarget, part_of};
 use efc_client::peers::Replicas;
 use efc_common::cli::warn;
 use efc_common::read_list::{WHOLE, parse_line, pieces};
@@ -23,7 +27,7 @@ use efc_common::text_file::TextFile;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::Request;
-use efc_master::dashboard::ACTION_PATH;
+use efc_fuse::questions::Question;
 use efc_proto::data::manage::Action;
 use efc_proto::telemetry::{Job, JobProgress};
 use futures::StreamExt;
@@ -39,16 +43,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 const EXAMPLES: &str = "Examples:\n  efc warmup dataset://images/train\n  efc warmup /mnt/images/train\n  efc \
     warmup --list-from files.txt --concurrency 64\n  efc warmup dataset://images --dry-run --json\n  efc warmup \
-    --trace start-up dataset://envs\n  efc warmup --everywhere dataset://models/llama";
+    --trace start-up dataset://envs\n  efc warmup --everywhere dataset://models/llama\n  efc \
+    warmup --background dataset://images\n  efc warmup --list";
 
 const CONCURRENCY: usize = 32;
+/// The arguments that describe a warm-up, and so do not go with those about an existing one.
+const NEW_WARM_UP: [&str; 5] = ["paths", "list_from", "dry_run", "trace", "background"];
 
 /// Arguments of `efc warmup`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct WarmupArgs {
     /// Files or directories to load recursively: paths in a mount, dataset://NAME/PATH, or URLs.
-    #[arg(required_unless_present_any = ["list_from", "cancel"])]
+    #[arg(required_unless_present_any = ["list_from", "cancel", "list", "follow"])]
     paths: Vec<OsString>,
     /// Read more paths from a file (`-` for stdin), one per line. A tab, an offset, a tab and a
     /// length after a path limit it to those bytes. Lines starting with # are skipped.
@@ -69,10 +76,19 @@ pub(crate) struct WarmupArgs {
     #[arg(short = 'n', long)]
     dry_run: bool,
     /// Load only the ranges that a mount with `-o record=NAME` has read below the paths.
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["dry_run", "cancel"])]
+    #[arg(long, value_name = "NAME", conflicts_with = "dry_run")]
     trace: Option<TraceName>,
-    /// Cancel a running warm-up. The dashboard shows its number.
-    #[arg(long, value_name = "JOB", conflicts_with_all = ["paths", "list_from", "dry_run"])]
+    /// Hand the warm-up to the masters, and print its number. It outlasts this command.
+    #[arg(long, conflicts_with_all = ["list_from", "dry_run", "trace", "concurrency"])]
+    background: bool,
+    /// List the latest warm-ups.
+    #[arg(long, group = "job", conflicts_with_all = NEW_WARM_UP)]
+    list: bool,
+    /// Show the progress of a warm-up until it ends.
+    #[arg(long, value_name = "JOB", group = "job", conflicts_with_all = NEW_WARM_UP)]
+    follow: Option<u64>,
+    /// Cancel a running warm-up.
+    #[arg(long, value_name = "JOB", group = "job", conflicts_with_all = NEW_WARM_UP)]
     cancel: Option<u64>,
 }
 
@@ -119,16 +135,20 @@ struct Targets {
     direct: Vec<DataPath>,
     /// Paths in each mount, by mountpoint.
     mounts: BTreeMap<PathBuf, RangesOf<String>>,
+    /// Paths in the mounts of other users.
+    foreign: Vec<(PathBuf, Vec<Range<u64>>)>,
 }
 
 /// Paths with the ranges to load of each. Their order keeps the files of a directory together.
 type RangesOf<Path> = BTreeMap<Path, Vec<Range<u64>>>;
 
 pub(crate) async fn run(context: &Context, args: WarmupArgs) -> Result<()> {
-    if let Some(job) = args.cancel {
-        super::dashboard::request(&context.master()?, ACTION_PATH, &[("do", "cancel"), ("id", &job.to_string())])
-            .await?;
-        return context.print(&serde_json::json!({ "cancelled": job }), |_| format!("job {job} is cancelled"));
+    match args {
+        WarmupArgs { list: true, .. } => return jobs::list(context).await,
+        WarmupArgs { follow: Some(job), .. } => return jobs::follow(context, job).await,
+        WarmupArgs { cancel: Some(job), .. } => return jobs::cancel(context, job).await,
+        WarmupArgs { background: true, .. } => return jobs::start(context, &args).await,
+        _ => {}
     }
     let mut paths = args.list_from.as_deref().map(read_list).transpose()?.unwrap_or_default();
     paths.extend(args.paths.iter().map(|path| (data_path::follow_links(path), vec![WHOLE])));
@@ -138,6 +158,10 @@ pub(crate) async fn run(context: &Context, args: WarmupArgs) -> Result<()> {
         if args.concurrency.is_some() {
             warn("--concurrency has no effect on a warm-up through a mount");
         }
+    }
+    if !targets.foreign.is_empty() && (args.trace.is_some() || args.replicas().0 > 1) {
+        let text = "only the user who has mounted it may use --trace, --replicas or --everywhere on a mount";
+        return Err(Error::new(Kind::PermissionDenied, text));
     }
     let progress = Progress::new();
     let cancelled = match &args.trace {
@@ -177,13 +201,23 @@ async fn warm(context: &Context, targets: &Targets, args: &WarmupArgs, progress:
             count_mounted(mountpoint, paths, progress);
             continue;
         }
-        // An older mount process knows no ranges.
-        let request = match paths.values().all(|ranges| ranges.contains(&WHOLE)) {
-            true => Request::Warm { paths: paths.keys().cloned().collect(), replicas: replicas.0 },
-            false => Request::WarmRanges { paths: paths.clone().into_iter().collect(), replicas: replicas.0 },
-        };
-        warm_mounted(mountpoint, request, progress).await;
+        warm_mounted(mountpoint, paths, args, progress).await;
     }
+    if !targets.foreign.is_empty() {
+        let warm = async |file: &UserFile| if dry_run { Ok(()) } else { warm_as_user(file, progress).await };
+        as_user::each_file(targets.foreign.clone(), progress, warm).await;
+    }
+    Ok(())
+}
+
+async fn warm_as_user(file: &UserFile, progress: &Progress) -> Result<()> {
+    let count = |question, fetched| {
+        let Question::Warm(range) = question else { return };
+        progress.bytes.fetch_add(range.end - range.start, Ordering::Relaxed);
+        progress.origin_bytes.fetch_add(fetched, Ordering::Relaxed);
+    };
+    file.ask(pieces(&file.ranges, file.size).map(Question::Warm), count).await?;
+    progress.files.fetch_add(1, Ordering::Relaxed);
     Ok(())
 }
 
@@ -219,12 +253,7 @@ async fn replay(
         tracker.add(WarmupUpdate { counts: walk.progress(), done: true });
     }
     for (mountpoint, paths) in &targets.mounts {
-        let request = Request::WarmTrace {
-            trace: trace.to_string(),
-            paths: paths.keys().cloned().collect(),
-            replicas: replicas.0,
-        };
-        warm_mounted(mountpoint, request, progress).await;
+        warm_mounted(mountpoint, paths, args, progress).await;
     }
     Ok(())
 }
@@ -310,7 +339,15 @@ fn explain(e: Error) -> Error {
     }
 }
 
-async fn warm_mounted(mountpoint: &Path, request: Request, progress: &Progress) {
+async fn warm_mounted(mountpoint: &Path, paths: &RangesOf<String>, args: &WarmupArgs, progress: &Progress) {
+    // Ranges would double the size of a long list of whole files.
+    let is_whole = paths.values().all(|ranges| ranges.contains(&WHOLE));
+    let request = Request::Warm {
+        paths: paths.keys().cloned().collect(),
+        ranges: if is_whole { Vec::new() } else { paths.values().cloned().collect() },
+        trace: args.trace.as_ref().map(TraceName::to_string),
+        replicas: args.replicas().0,
+    };
     let mut tracker = WarmupTracker::new(mountpoint, progress);
     if let Err(e) = mounts::warm(mountpoint, request, |line| tracker.add(line)).await {
         progress.fail(&mountpoint.display().to_string(), &e);
@@ -356,21 +393,14 @@ impl WarmupTracker<'_> {
 /// Counts files by walking the mounted file system. This blocks the thread, which is acceptable
 /// because a dry run has no other work.
 fn count_mounted(mountpoint: &Path, paths: &RangesOf<String>, progress: &Progress) {
-    let mut todo = Vec::from_iter(paths.iter().map(|(path, ranges)| (mountpoint.join(path), ranges)));
-    while let Some((path, ranges)) = todo.pop() {
-        let visited = fs_err::symlink_metadata(&path).and_then(|m| {
-            if m.is_file() {
-                progress.found(ranges, m.len());
-            } else if m.is_dir() {
-                for entry in fs_err::read_dir(&path)? {
-                    todo.push((entry?.path(), ranges));
-                }
+    for (top, ranges) in paths {
+        as_user::walk(&mountpoint.join(top), &mut |path, size| {
+            match size {
+                Ok(size) => progress.found(ranges, size),
+                Err(e) => progress.fail(&path.display().to_string(), &e),
             }
-            Ok(())
+            true
         });
-        if let Err(e) = visited {
-            progress.fail(&path.display().to_string(), &Error::from(e));
-        }
     }
 }
 
@@ -395,9 +425,13 @@ fn read_list(file: &Path) -> Result<RangesOf<OsString>> {
 fn group_paths(paths: RangesOf<OsString>) -> Result<Targets> {
     let mut targets = Targets::default();
     let table = mounts::table()?;
-    for (path, ranges) in paths {
-        let path = DataPath::parse_with(&table, &path)?;
+    let mut is_foreign = BTreeMap::new();
+    for (text, ranges) in paths {
+        let path = DataPath::parse_with(&table, &text)?;
         match &path.root {
+            Root::Mount(at) if *is_foreign.entry(at.clone()).or_insert_with(|| path.root.is_foreign()) => {
+                targets.foreign.push((text.into(), ranges));
+            }
             Root::Mount(at) => {
                 targets.mounts.entry(at.clone()).or_default().entry(path.relative()).or_default().extend(ranges);
             }

@@ -8,12 +8,15 @@ use crate::data_path::{DataPath, Root};
 use crate::mounts;
 use crate::table::TextTable;
 use clap::Args;
+use efc_common::cli::absolute_path;
 use efc_common::printable::printable;
 use efc_common::units::{show_bytes, show_micros};
 use efc_common::{Error, Kind, Result};
 use efc_fuse::control::{self, Request};
+use efc_fuse::questions::{self, Question};
 use efc_proto::telemetry::{CallSample, Explanation, ReadSample, Stages};
 use serde::Serialize;
+use std::path::{Path, PathBuf};
 
 /// Arguments of `efc why`.
 #[derive(Debug, Args)]
@@ -33,6 +36,10 @@ struct Explanations {
 pub(crate) async fn run(context: &Context, WhyArgs { path }: WhyArgs) -> Result<()> {
     let named = DataPath::parse_with(&mounts::table()?, path.as_ref())?;
     let mounts: Vec<Explanation> = match &named.root {
+        root if root.is_foreign() => {
+            let why = questions::ask_about(PathBuf::from(&path), Question::Why)?;
+            vec![Explanation { mountpoint: absolute_path(Path::new(&path))?.display().to_string(), ..why }]
+        }
         Root::Mount(mountpoint) => vec![control::query(mountpoint, &Request::Why { path: named.relative() }).await?],
         _ => page(&context.master()?, "/why", &[("path", &path)]).await?,
     };

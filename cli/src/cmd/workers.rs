@@ -6,12 +6,18 @@ use crate::context::Context;
 use crate::output::{percent, span};
 use crate::table::TextTable;
 use clap::{Args, Subcommand};
+use efc_client::master::MasterClient;
+use efc_common::cli::warn;
 use efc_common::error::Context as _;
 use efc_common::id::Incarnation;
 use efc_common::units::show_bytes;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::{RingReply, WorkerInfo, WorkerState};
 use serde::Serialize;
+use std::io::Write;
+use std::time::Duration;
+
+const POLL_EVERY: Duration = Duration::from_millis(250);
 
 /// Arguments of `efc workers`.
 #[derive(Debug, Args)]
@@ -23,9 +29,15 @@ pub(crate) struct WorkersArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Remove a worker from the ring; it hands its cached data over to the others.
+    /// Remove a worker from the ring, and wait until it has handed its cached data to the others.
     #[command(after_help = "Example: efc workers drain w3")]
-    Drain(IdArg),
+    Drain {
+        #[command(flatten)]
+        worker: IdArg,
+        /// Return at once. `efc workers` shows when the worker is safe to stop.
+        #[arg(long)]
+        no_wait: bool,
+    },
     /// Put a drained worker back into the ring.
     #[command(after_help = "Example: efc workers undrain w3")]
     Undrain(IdArg),
@@ -56,8 +68,13 @@ struct WorkerRow {
     /// `live` (in the ring), `draining` (serving, but outside the ring) or `gone` (timed out or
     /// left).
     state: &'static str,
-    /// The number of mounts that find the worker slow or unreachable. If there are any, the table
-    /// shows a live worker as `degraded`.
+    /// The state as the table shows it, such as `degraded` or `draining, 40%`.
+    detail: String,
+    /// Whether the worker is drained, and has handed its cache over.
+    is_safe_to_stop: bool,
+    /// What the cluster loses by the worker's drain, if anything.
+    warning: Option<String>,
+    /// The number of mounts that find the worker slow or unreachable.
     avoided_by: u32,
     /// Data plane `host:port`.
     addr: String,
@@ -96,6 +113,9 @@ struct ChangeReport {
     id: String,
     /// `drained`, `undrained` or `forgotten`.
     done: &'static str,
+    /// After a drain, the worker's state as `efc workers` shows it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    detail: Option<String>,
     /// The epoch of the ring after the change.
     ring_epoch: u64,
     /// The workers in the ring after the change.
@@ -113,14 +133,18 @@ async fn list(context: &Context) -> Result<()> {
     let reply = context.master()?.list_workers().await?;
     let mut workers: Vec<WorkerRow> = reply.workers.into_iter().map(worker).collect();
     workers.sort_by(|a, b| a.id.cmp(&b.id));
+    for w in &workers {
+        w.warning.as_ref().inspect(|warning| warn(&format!("worker {}: {warning}", w.id)));
+    }
     context.print(&WorkersReport { ring_epoch: reply.epoch, workers }, table)
 }
 
 async fn change(context: &Context, action: Action) -> Result<()> {
     let master = context.master()?;
     let any_incarnation = Incarnation(0);
+    let waits = matches!(action, Action::Drain { no_wait: false, .. });
     let (id, done, ring) = match action {
-        Action::Drain(a) => (a.id.clone(), "drained", master.drain_worker(&a.id, any_incarnation).await),
+        Action::Drain { worker: a, .. } => (a.id.clone(), "drained", master.drain_worker(&a.id, any_incarnation).await),
         Action::Undrain(a) => (a.id.clone(), "undrained", master.undrain_worker(&a.id, any_incarnation).await),
         Action::Forget(a) => (a.id.clone(), "forgotten", master.leave_worker(&a.id, any_incarnation).await),
     };
@@ -135,9 +159,43 @@ async fn change(context: &Context, action: Action) -> Result<()> {
     };
     let live = ring.members.iter().filter(|w| w.state() == WorkerState::WorkerLive);
     let members = live.map(|w| w.id.clone()).collect();
-    context.print(&ChangeReport { id, done, ring_epoch: ring.epoch, members }, |c| {
-        format!("worker {} is {}; ring epoch {} has {} workers", c.id, c.done, c.ring_epoch, c.members.len())
+    let detail = match done {
+        "drained" if waits => Some(await_handover(&master, &id).await?),
+        "drained" => Some("draining".into()),
+        _ => None,
+    };
+    context.print(&ChangeReport { id, done, detail, ring_epoch: ring.epoch, members }, |c| {
+        let state = c.detail.as_deref().unwrap_or(c.done);
+        format!("worker {} is {state}; ring epoch {} has {} workers", c.id, c.ring_epoch, c.members.len())
     })
+}
+
+/// Shows a drain's progress until the worker is safe to stop, or gone. Returns that state.
+async fn await_handover(master: &MasterClient, id: &str) -> Result<String> {
+    let mut shown = String::new();
+    let mut has_warned = false;
+    loop {
+        let worker = master.list_workers().await?.workers.into_iter().find(|w| w.id == id).unwrap_or_default();
+        let state = worker.describe_state();
+        let is_over = worker.is_safe_to_stop() || worker.state() != WorkerState::WorkerDraining;
+        // The number of lost segments grows until the end.
+        let handover = worker.handover().filter(|handover| handover.is_done || handover.taken == handover.offered);
+        if let Some(warning) = handover.and_then(|handover| handover.warning()).filter(|_| !has_warned) {
+            warn(&format!("worker {id}: {warning}"));
+            has_warned = true;
+        }
+        if worker.state() == WorkerState::WorkerLive {
+            return Err(Error::new(Kind::Cancelled, format!("somebody has undrained worker {id}")));
+        }
+        if is_over {
+            return Ok(state);
+        }
+        if state != shown {
+            writeln!(std::io::stderr(), "worker {id} is {state}")?;
+            shown = state;
+        }
+        tokio::time::sleep(POLL_EVERY).await;
+    }
 }
 
 /// Returns the name of `state` in the output.
@@ -152,11 +210,17 @@ pub(crate) fn state_name(state: WorkerState) -> &'static str {
 
 fn worker(w: WorkerInfo) -> WorkerRow {
     let state = state_name(w.state());
+    let detail = w.describe_state();
+    let is_safe_to_stop = w.is_safe_to_stop();
+    let warning = w.handover().and_then(|handover| handover.warning());
     let load = w.load.unwrap_or_default();
     let lookups = load.hits + load.misses;
     WorkerRow {
         id: w.id,
         state,
+        detail,
+        is_safe_to_stop,
+        warning,
         avoided_by: w.avoided_by,
         addr: w.addr,
         host: w.host,
@@ -181,7 +245,7 @@ fn table(r: &WorkersReport) -> String {
     for w in &r.workers {
         t.row([
             w.id.clone(),
-            if w.state == "live" && w.avoided_by > 0 { "degraded" } else { w.state }.into(),
+            w.detail.clone(),
             w.addr.clone(),
             if w.zone.is_empty() { "-".into() } else { w.zone.clone() },
             show_bytes(w.capacity_bytes),

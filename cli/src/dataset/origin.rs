@@ -7,24 +7,18 @@
 use super::CONCURRENT_LISTINGS;
 use crate::data_path::{Sources, names, show};
 use efc_backend::DynBackend;
-use efc_backend::connect::Connected;
-use efc_catalog::snapshot::SnapshotBackend;
+use efc_catalog::snapshot::open_tree;
 use efc_catalog::{Catalog, Walker};
 use efc_client::cluster::ClusterView;
 use efc_client::peers::{Peers, PeersOptions};
 use efc_client::ring::RingWatch;
 use efc_common::id::SourceId;
 use efc_common::node::Node;
-use efc_common::source::SourceSpec;
 use efc_common::{Error, Kind, Result};
-use efc_proto::control::Snapshot;
 use efc_source::ConnectedSource;
-use efc_source::snapshot::open_index;
 use efc_source::spec::Submount;
 use std::sync::Arc;
 use std::time::Duration;
-
-const INDEX_CACHE_BYTES: u64 = 32 << 20;
 
 /// One source of a dataset, with connections to its origin and to the workers that cache it.
 pub(crate) struct DatasetSource {
@@ -40,22 +34,6 @@ pub(crate) struct DatasetSource {
     pub(crate) catalog: Catalog,
     /// Whether the dataset's policy requires pinning the files that a warm-up loads.
     pub(crate) pin: bool,
-    /// The maximum age of a cached listing under the dataset's consistency setting.
-    pub(super) max_age: Duration,
-}
-
-/// Returns the tree of a snapshot of `source`, whose index is read through `workers` if possible.
-///
-/// # Errors
-/// Fails if the index cannot be read.
-pub(crate) async fn open_snapshot(
-    snapshot: &Snapshot,
-    source: &SourceSpec,
-    origin: &Connected,
-    workers: Option<&Peers>,
-) -> Result<Arc<SnapshotBackend>> {
-    let index = open_index(snapshot, None, source, origin, workers, INDEX_CACHE_BYTES).await?;
-    Ok(SnapshotBackend::new(index, origin.backend.clone()))
 }
 
 impl DatasetSource {
@@ -85,7 +63,7 @@ impl DatasetSource {
             let text = "the masters do not know the snapshots of a URL; name the URL itself, or use a dataset";
             let dataset = sources.dataset.as_ref().ok_or_else(|| Error::new(Kind::Unsupported, text))?;
             let snapshot = cluster.master.get_snapshot(&dataset.name, wanted).await?;
-            backend = open_snapshot(&snapshot, &source.mounted.spec, &source.origin, Some(&peers)).await?;
+            backend = open_tree(&snapshot, &source.mounted.spec, &source.origin, Some(&peers)).await?;
         }
         Ok(Arc::new(DatasetSource {
             path: names(&place.path),
@@ -94,12 +72,12 @@ impl DatasetSource {
             backend,
             peers,
             pin: place.mounted.cache.pin,
-            max_age: sources.consistency.ttl(),
         }))
     }
 
     pub(super) fn walker(&self) -> Walker<'_> {
-        Walker { catalog: &self.catalog, max_age: self.max_age, concurrency: CONCURRENT_LISTINGS }
+        // The files may have just been written, so no cached listing will do.
+        Walker { catalog: &self.catalog, max_age: Duration::ZERO, concurrency: CONCURRENT_LISTINGS }
     }
 
     /// Looks up the path `parts`, relative to the root of the source.

@@ -7,7 +7,7 @@
 use super::DatasetSource;
 use super::origin::lookup_error;
 use crate::context::Context;
-use crate::data_path::{DataPath, Root, StoreArgs, names, show};
+use crate::data_path::{DataPath, Root, StoreArgs, names, show, split_file};
 use crate::progress::Progress;
 use bytes::Bytes;
 use efc_catalog::WHOLE_MAX;
@@ -17,12 +17,12 @@ use efc_client::ring::RingWatch;
 use efc_common::node::{FileKind, Node};
 use efc_common::task::TaskGroup;
 use efc_common::{Error, Kind, Result};
-use efc_sync::{SyncSide, TreeAddress};
 use futures::StreamExt;
 use futures::stream::{BoxStream, unfold};
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// The maximum number of files that wait to be processed.
@@ -80,6 +80,20 @@ pub(crate) async fn cluster_of(context: &Context, paths: &[DataPath]) -> Result<
     ClusterView::connect(mount.master(context).await?).await
 }
 
+/// Checks that there is something at `path`.
+///
+/// # Errors
+/// Returns [`Kind::NotFound`] if there is not, or the error of a source.
+pub(crate) async fn check_exists(args: (&Context, &StoreArgs), cluster: &ClusterView, path: &DataPath) -> Result<()> {
+    let tasks = TaskGroup::new();
+    let _stop = tasks.token().drop_guard();
+    let (mut tree, parts) = DatasetTree::open(args, cluster, &cluster.watch(&tasks), path).await?;
+    if tree.origins.iter().any(|origin| origin.path.starts_with(&parts)) {
+        return Ok(());
+    }
+    tree.resolve(&parts).await.map(drop)
+}
+
 /// Walks `paths` and streams the files to `work`.
 ///
 /// `work` runs concurrently with the walk, at most [`QUEUE_CAPACITY`] files behind it. If a path
@@ -131,15 +145,11 @@ impl DatasetTree {
     ) -> Result<(DatasetTree, Vec<Vec<u8>>)> {
         let mut root = path.root.clone();
         let mut parts = path.parts.clone();
-        if let Root::Store(url) = &path.root {
-            let address = TreeAddress { spec: store.source(url)?, below: Vec::new(), is_dataset: false };
-            let is_file = SyncSide::find(address, false).await?.only.is_some();
-            if let Some((above, name)) = url.trim_end_matches('/').rsplit_once('/')
-                && is_file
-            {
-                root = Root::Store(above.into());
-                parts = names(name);
-            }
+        if let Root::Store(url) = &path.root
+            && let Some((above, name)) = split_file(url, store).await?
+        {
+            root = Root::Store(above.into());
+            parts = names(name);
         }
         let sources = root.sources(context, store).await?;
         let mut origins = Vec::new();
@@ -177,7 +187,7 @@ impl DatasetTree {
         };
         if self.last.as_ref().is_none_or(|l| l.key.0 != at || l.key.1 != parent) {
             let dir = self.directory(at, parent).await?;
-            let listing = origin.catalog.list_if_small(&dir, origin.max_age, WHOLE_MAX).await;
+            let listing = origin.catalog.list_if_small(&dir, Duration::ZERO, WHOLE_MAX).await;
             let Some(listing) = listing.map_err(|e| lookup_error(e, parent))? else {
                 let node = origin.backend.lookup(&dir, name).await.map_err(|e| lookup_error(e, below))?;
                 return Ok((origin, node));

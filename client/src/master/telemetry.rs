@@ -6,6 +6,7 @@
 use super::{MasterClient, Route};
 use crate::channel::error_from_status;
 use efc_common::Result;
+use efc_proto::control::{Alert, ListAlertsRequest};
 use efc_proto::telemetry::{
     HistoryChanges, HistoryCursor, Job, Order, OrderResult, PageReply, PageRequest, ReportReply, ReportRequest,
     Reporter,
@@ -48,6 +49,15 @@ impl MasterClient {
     /// Returns [`efc_common::Kind::NotFound`] if the masters no longer know the job.
     pub async fn update_job(&self, job: &Job) -> Result<Job> {
         self.call(Route::Leader, job, |mut c, r| async move { c.update_job(r).await }).await
+    }
+
+    /// Returns the cluster's current problems, worst first.
+    ///
+    /// # Errors
+    /// Fails if no leader replies, or if the caller may not inspect the cluster.
+    pub async fn list_alerts(&self) -> Result<Vec<Alert>> {
+        let list = self.call(Route::Leader, &ListAlertsRequest {}, |mut c, r| async move { c.list_alerts(r).await });
+        Ok(list.await?.alerts)
     }
 
     /// Requests a dashboard page from the master at `addr`. This is never retried, because a page

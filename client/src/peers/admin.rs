@@ -2,16 +2,18 @@
 
 use super::{FileRef, Peers, pool};
 use crate::wire::unexpected;
-use efc_common::Result;
 use efc_common::error::Context as _;
 use efc_common::id::WorkerId;
+use efc_common::policy::PinMark;
+use efc_common::{Kind, Result};
 use efc_proto::data;
 use efc_proto::frame::Message;
 use futures::future::join_all;
 
 pub(super) fn manage_request(file: &FileRef, action: data::manage::Action) -> Message {
-    let FileRef { locator, version, size, place, .. } = file.clone();
-    data::Manage { action: action.into(), slot: pool::SLOT, locator, version, size, place }.into()
+    let FileRef { locator, version, size, place, pin, .. } = file.clone();
+    let pin = pin.map(Into::into);
+    data::Manage { action: action.into(), slot: pool::SLOT, locator, version, size, place, pin }.into()
 }
 
 impl Peers {
@@ -21,22 +23,38 @@ impl Peers {
     /// each zone needs the whole file. They reach the file's size only if they do in every zone.
     ///
     /// # Errors
-    /// Returns [`efc_common::Kind::Unavailable`] if any worker is unreachable, because the totals
+    /// Returns [`Kind::Unavailable`] if any worker is unreachable, because the totals
     /// would be incomplete.
     pub async fn manage(&self, file: &FileRef, action: data::manage::Action) -> Result<data::Managed> {
-        let mut total = data::Managed::default();
+        let answers = self.manage_each(file, action).await.into_iter().map(|(id, answer)| Ok((id, answer?)));
+        Ok(self.total(file, &answers.collect::<Result<Vec<_>>>()?))
+    }
+
+    /// Returns how much of a file a reader would find cached now, which leaves out unreachable
+    /// workers.
+    ///
+    /// # Errors
+    /// Fails if a worker refuses the request.
+    pub async fn cached_bytes(&self, file: &FileRef) -> Result<u64> {
         let mut answers = Vec::new();
-        for (id, answer) in self.manage_each(file, action).await {
-            let answer = answer?;
-            total.segments += answer.segments;
-            answers.push((id, answer));
+        for (id, answer) in self.manage_each(file, data::manage::Action::Stat).await {
+            match answer {
+                Err(e) if e.is(Kind::Unavailable) => {}
+                answer => answers.push((id, answer?)),
+            }
         }
+        Ok(self.total(file, &answers).bytes)
+    }
+
+    fn total(&self, file: &FileRef, answers: &[(WorkerId, data::Managed)]) -> data::Managed {
+        let segments = answers.iter().map(|(_, answer)| answer.segments).sum();
+        let mut total = data::Managed { segments, ..Default::default() };
         let zones = self.all_zones();
         for zone in &zones {
             let ring = self.inner.ring.zone_ring(zone);
             let mut bytes = 0;
             let mut pinned_bytes = 0;
-            for (id, answer) in &answers {
+            for (id, answer) in answers {
                 if ring.member(&id.0).is_some() {
                     bytes += answer.bytes;
                     pinned_bytes += answer.pinned_bytes;
@@ -48,7 +66,16 @@ impl Peers {
         }
         total.bytes /= zones.len() as u64;
         total.pinned_bytes /= zones.len() as u64;
-        Ok(total)
+        total
+    }
+
+    /// Unpins what the pin of `mark` holds, unless its round has marked it.
+    ///
+    /// # Errors
+    /// Fails if any worker is unreachable.
+    pub async fn release(&self, mark: PinMark) -> Result<()> {
+        let answers = self.stats_of(data::Release { pin: Some(mark.into()) }.into()).await;
+        answers.into_iter().try_for_each(|(id, answer)| answer.map(drop).context(format!("worker {id}")))
     }
 
     /// Like [`Peers::manage`], but returns each worker's result separately.

@@ -10,7 +10,7 @@ use crate::zone::Zone;
 use bytes::Bytes;
 use efc_common::block::{SEGMENT_BYTES, segment_range};
 use efc_common::checksum;
-use efc_common::id::ContentId;
+use efc_common::id::{ContentId, SegmentKey, WorkerId};
 use efc_common::ring::Member;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data;
@@ -43,8 +43,22 @@ pub enum Lent {
     Nothing,
 }
 
+/// A verified segment from [`Exchange::borrow_batch`].
+pub struct Borrowed {
+    /// Its index in the request.
+    pub item: usize,
+    /// Its content.
+    pub bytes: Bytes,
+    /// The checksum of each granule.
+    pub sums: Vec<u32>,
+}
+
 fn slow() -> Error {
     Error::new(Kind::Unavailable, "another worker is slow to answer")
+}
+
+fn wrong_segment() -> Error {
+    Error::new(Kind::Corrupt, "a worker has sent another segment than requested")
 }
 
 impl Exchange {
@@ -53,6 +67,11 @@ impl Exchange {
         let options =
             PeersOptions { hedge_after, connections_per_worker: 1, host: String::new(), zone, ..Default::default() };
         Exchange(PeersState::new(ring, None, me, options))
+    }
+
+    /// Returns the cache statistics of every worker.
+    pub async fn cache_stat(&self) -> Vec<(WorkerId, Result<data::CacheStats>)> {
+        super::Peers { inner: self.0.clone() }.cache_stat().await
     }
 
     /// Returns this worker's zone, and the workers with which it shares the blocks.
@@ -85,12 +104,37 @@ impl Exchange {
         Ok(Loan { peers: &self.0, remote, conn, replies, size, next })
     }
 
+    /// Returns those of the `segments` that `member` has. Each comes with its length.
+    ///
+    /// # Errors
+    /// Fails if the worker is unreachable or sends wrong data, or after `limit`.
+    pub async fn borrow_batch(
+        &self,
+        member: &Member,
+        segments: &[(SegmentKey, u32)],
+        limit: Duration,
+    ) -> Result<Vec<Borrowed>> {
+        let id =
+            |(key, _): &(SegmentKey, u32)| data::SegmentId { content: key.content.0.to_vec().into(), index: key.index };
+        let request = data::Borrow { batch: segments.iter().map(id).collect(), ..Default::default() };
+        let bulk_max = segments.iter().map(|(_, len)| *len as usize).sum();
+        let frames = self.request(member, request.into(), bulk_max, limit).await?;
+        let verify = |Frame { message, bulk, .. }| match message {
+            Message::Data(d) if segments.get(d.item as usize).is_some_and(|(_, len)| *len as usize == bulk.len()) => {
+                checksum::verify(&bulk, &d.sums)?;
+                Ok(Borrowed { item: d.item as usize, bytes: bulk, sums: d.sums })
+            }
+            _ => Err(wrong_segment()),
+        };
+        frames.into_iter().filter(|frame| !frame.bulk.is_empty()).map(verify).collect()
+    }
+
     /// Sends a `Put`, or another request whose answer has no data.
     ///
     /// # Errors
     /// Returns [`Kind::NoSpace`] if the worker does not store a segment. Also fails after `limit`.
     pub async fn tell(&self, member: &Member, message: Message, limit: Duration) -> Result<()> {
-        self.request(member, message, limit).await.map(drop)
+        self.request(member, message, 0, limit).await.map(drop)
     }
 
     /// Sends a `Consent`, and returns whether `member` knows of it.
@@ -98,7 +142,7 @@ impl Exchange {
     /// # Errors
     /// Fails if the worker is unreachable, or after `limit`.
     pub async fn consent(&self, member: &Member, request: data::Consent, limit: Duration) -> Result<bool> {
-        let frames = self.request(member, request.into(), limit).await?;
+        let frames = self.request(member, request.into(), 0, limit).await?;
         Ok(frames.iter().any(|frame| matches!(&frame.message, Message::Data(data) if data.has_consent)))
     }
 
@@ -107,9 +151,9 @@ impl Exchange {
         self.0.is_public(content)
     }
 
-    async fn request(&self, member: &Member, message: Message, limit: Duration) -> Result<Vec<Frame>> {
+    async fn request(&self, member: &Member, message: Message, bulk_max: usize, limit: Duration) -> Result<Vec<Frame>> {
         let remote = self.remote(member);
-        let sent = timeout(limit, self.0.request_one(&remote, &message, 0)).await;
+        let sent = timeout(limit, self.0.request_one(&remote, &message, bulk_max)).await;
         sent.inspect_err(|_| self.0.pool.avoid(&remote)).map_err(|_| slow())?
     }
 }
@@ -133,7 +177,7 @@ impl Loan<'_> {
                 Ok(Lent::Segment(frame.bulk))
             }
             Message::Fail(fail) => Err(from_fail(&fail)),
-            _ => Err(Error::new(Kind::Corrupt, "a worker has sent another segment than requested")),
+            _ => Err(wrong_segment()),
         }
     }
 }

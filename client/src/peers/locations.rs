@@ -10,6 +10,10 @@
 //!
 //! Direct reads are reported to the workers at least once per second, for their eviction policies
 //! and statistics.
+//!
+//! The first read of a prefetched file counts as one from the origin, or a cold epoch would show a
+//! hit rate near 100%. Several hosts may have such a file, and none knows who reads it first. Each
+//! mount therefore counts as many bytes as its own prefetches have fetched.
 
 use super::payload::{Payload, SharedRun};
 use crate::wire::Connection;
@@ -48,13 +52,19 @@ pub struct DirectRead<T> {
     pub prefetched: bool,
 }
 
+/// Marks a segment that was prefetched from the origin, and that this client has not read yet.
+#[derive(Clone, Copy)]
+pub(super) struct Unread {
+    /// The worker's id for the file, unless it only has a copy.
+    pub(super) id: Option<ContentId>,
+}
+
 /// The location of a segment in the memory that was shared over `conn`.
 struct CachedLocation {
     conn: Weak<Connection>,
     /// The one location, in the form that a [`SharedRun`] shares.
     location: Arc<[data::Location]>,
-    /// The worker's id for the file, if the segment was prefetched and has not been read yet.
-    prefetched: Mutex<Option<ContentId>>,
+    unread: Mutex<Option<Unread>>,
     /// The number of bytes read since the last report.
     unreported: AtomicU64,
 }
@@ -67,6 +77,8 @@ pub(super) struct LocationCache {
     /// The unreported first reads of prefetched segments. There is at most one for each entry.
     first_reads: Mutex<Vec<(Weak<Connection>, data::Touch)>>,
     report_due: Notify,
+    /// The bytes that this client's prefetches have fetched, and that no read has counted yet.
+    owed_bytes: AtomicU64,
     direct_reads: Counter,
 }
 
@@ -79,20 +91,20 @@ impl LocationCache {
             touched: Mutex::default(),
             first_reads: Mutex::default(),
             report_due: Notify::new(),
+            owed_bytes: AtomicU64::new(0),
             direct_reads: counter!("efc_fuse_direct_reads_total"),
         }
     }
 
     /// Caches the locations of consecutive segments of `content`, starting with the one that
-    /// contains `offset`. If nobody has read them yet, `prefetched` is the worker's id for the
-    /// file.
+    /// contains `offset`.
     pub(super) fn remember(
         &self,
         content: ContentId,
         offset: u64,
         locations: &[data::Location],
         conn: &Arc<Connection>,
-        prefetched: Option<ContentId>,
+        unread: Option<Unread>,
     ) {
         let first = (offset / SEGMENT_BYTES as u64) as u32;
         // A disk's pages are cached only for the read that has asked for them.
@@ -100,7 +112,7 @@ impl LocationCache {
             let known = CachedLocation {
                 conn: Arc::downgrade(conn),
                 location: [location.clone()].into(),
-                prefetched: prefetched.into(),
+                unread: unread.into(),
                 unreported: AtomicU64::new(0),
             };
             let mut all = self.known.write();
@@ -110,6 +122,16 @@ impl LocationCache {
             }
             all.insert((content, index), Arc::new(known));
         }
+    }
+
+    /// Records that a prefetch of this client has fetched `bytes` from the origin.
+    pub(super) fn owe(&self, bytes: u64) {
+        self.owed_bytes.fetch_add(bytes, Relaxed);
+    }
+
+    /// Counts a read of prefetched `bytes`, and returns whether any were owed.
+    pub(super) fn settle(&self, bytes: u64) -> bool {
+        self.owed_bytes.update(Relaxed, Relaxed, |owed| owed.saturating_sub(bytes)) > 0
     }
 
     /// Returns whether the first segment of `content` has a location, which may be stale.
@@ -148,15 +170,15 @@ impl LocationCache {
         Some(DirectRead { data, prefetched })
     }
 
-    /// Adds a read to the next report. Returns whether it is a prefetched segment's first read.
+    /// Adds a read to the next report. Returns whether it counts as one from the origin.
     fn count_read(&self, known: Arc<CachedLocation>, bytes: u64) -> bool {
-        if let Some(id) = known.prefetched.lock().take() {
+        let unread = known.unread.lock().take();
+        let is_owed = unread.is_some() && self.settle(known.location[0].len.into());
+        if let Some(id) = unread.and_then(|unread| unread.id) {
             let touch = data::Touch { prefetched: id.0.to_vec().into(), ..known.touch(bytes) };
             self.first_reads.lock().push((known.conn.clone(), touch));
             self.report_due.notify_one();
-            return true;
-        }
-        if known.unreported.fetch_add(bytes, Relaxed) == 0 {
+        } else if known.unreported.fetch_add(bytes, Relaxed) == 0 {
             let mut touched = self.touched.lock();
             if touched.len() == TOUCHED_MAX / 4 {
                 self.report_due.notify_one();
@@ -169,7 +191,7 @@ impl LocationCache {
                 known.unreported.store(0, Relaxed);
             }
         }
-        false
+        is_owed
     }
 
     /// Periodically reports direct reads to the workers. Never returns.

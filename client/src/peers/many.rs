@@ -7,7 +7,7 @@
 use super::pool::Remote;
 use super::read::verify;
 use super::{
-    Chunk, FileRef, Peers, PeersState, ReadFlags, ReadStream, check_range, next_owner_may_help, reply_bytes, wire_read,
+    Chunk, FileRef, PeersState, ReadFlags, ReadStream, check_range, next_owner_may_help, reply_bytes, wire_read,
 };
 use crate::wire::{Connection, Replies, unexpected};
 use efc_common::block::widen;
@@ -39,14 +39,7 @@ pub struct ManyStream {
 }
 
 impl ManyStream {
-    /// Asks the owners, or else the worker `host` for its copies.
-    pub(super) fn new(
-        peers: Arc<PeersState>,
-        items: Vec<ReadItem>,
-        flags: ReadFlags,
-        host: Option<Arc<Remote>>,
-    ) -> Self {
-        let via = if host.is_some() { data::Via::CopyIfRepeated } else { data::Via::Owner };
+    pub(super) fn new(peers: Arc<PeersState>, items: Vec<ReadItem>, flags: ReadFlags) -> Self {
         let mut filling = HashMap::new();
         let mut full = Vec::new();
         let mut unsent = Batch::new(&peers, None, flags);
@@ -54,14 +47,13 @@ impl ManyStream {
             let owner = match check_range(&item.file, &item.range) {
                 // Read an invalid item individually, which reports the error for that item.
                 Err(_) => None,
-                Ok(()) if host.is_some() => host.clone(),
                 Ok(()) => peers.owners(RingKey::block(item.file.content, item.range.start)).into_iter().next(),
             };
             let Some(remote) = owner else {
                 unsent.alone.push_back((at, item));
                 continue;
             };
-            let read = data::Read { via: via.into(), ..wire_read(&item.file, &item.range, flags) };
+            let read = wire_read(&item.file, &item.range, flags);
             let meta = read.encoded_len() + 8;
             let new = || Batch::new(&peers, Some(remote.clone()), flags);
             let batch = filling.entry(Arc::as_ptr(&remote)).or_insert_with(new);
@@ -77,31 +69,6 @@ impl ManyStream {
     /// Returns the next result, or `None` after the last one.
     pub async fn next(&mut self) -> Option<(usize, Result<Vec<Chunk>>)> {
         self.groups.next().await
-    }
-}
-
-impl Peers {
-    /// Returns whether the owner of a small file is on another host.
-    pub fn is_far(&self, file: &FileRef) -> bool {
-        self.inner.owners(RingKey::block(file.content, 0)).first().is_some_and(|owner| !owner.is_beside())
-    }
-
-    /// Passes to `take` those of the small `files` that are cached, each with its index. This takes
-    /// one round trip to each worker, and fetches nothing from the origin.
-    pub async fn gather(&self, files: &[FileRef], mut take: impl FnMut(usize, Vec<Chunk>)) {
-        let mut left = Vec::from_iter(0..files.len());
-        for host in self.inner.host_worker().into_iter().map(Some).chain([None]) {
-            let asked = std::mem::take(&mut left);
-            let items =
-                asked.iter().map(|at| ReadItem { file: files[*at].clone(), range: 0..files[*at].size }).collect();
-            let mut answers = ManyStream::new(self.inner.clone(), items, ReadFlags { cached_only: true }, host);
-            while let Some((item, answer)) = answers.next().await {
-                match answer {
-                    Ok(chunks) => take(asked[item], chunks),
-                    Err(_) => left.push(asked[item]),
-                }
-            }
-        }
     }
 }
 
@@ -190,7 +157,7 @@ impl Batch {
                     return Err(Error::new(Kind::Unavailable, "the batch has no worker to send to"));
                 };
                 let bulk_max = self.pending.iter().flatten().map(|p| reply_bytes(&p.item.file, &p.item.range)).sum();
-                let message = data::ReadMany { items: std::mem::take(&mut self.reads), ..Default::default() }.into();
+                let message = data::ReadMany { items: std::mem::take(&mut self.reads) }.into();
                 let deadline = Instant::now() + self.peers.options.deadline;
                 let sent = self.peers.send(remote, &message, deadline, bulk_max, &mut false).await?;
                 self.sent.insert(sent)

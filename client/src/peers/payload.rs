@@ -44,6 +44,8 @@ pub struct Chunk<D = Bytes> {
     pub spent: Duration,
     /// Whether the worker had fetched this data before but no longer had it cached.
     pub refetched: bool,
+    /// Whether that was because a command had evicted it.
+    pub was_removed: bool,
     /// Whether the data was prefetched from the origin before this read requested it.
     pub prefetched: bool,
     /// Whether part of the requested range was already cached or being fetched.
@@ -56,8 +58,8 @@ impl<D> Chunk<D> {
     /// # Errors
     /// Returns the error of `convert`.
     pub fn try_map<T>(self, convert: impl FnOnce(D) -> Result<T>) -> Result<Chunk<T>> {
-        let Chunk { offset, bytes, tier, local, spent, refetched, prefetched, head_start } = self;
-        Ok(Chunk { offset, bytes: convert(bytes)?, tier, local, spent, refetched, prefetched, head_start })
+        let Chunk { offset, bytes, tier, local, spent, refetched, was_removed, prefetched, head_start } = self;
+        Ok(Chunk { offset, bytes: convert(bytes)?, tier, local, spent, refetched, was_removed, prefetched, head_start })
     }
 }
 

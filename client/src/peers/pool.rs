@@ -17,10 +17,10 @@ use crate::wire::{Connection, Endpoint, Identity};
 use efc_common::backoff::Backoff;
 use efc_common::error::Context;
 use efc_common::id::{RingEpoch, WorkerId};
+use efc_common::policy::CachePolicy;
 use efc_common::ring::Member;
-use efc_common::source::{RATES, SourceSpec, StaticKeys};
+use efc_common::source::{SourceSpec, StaticKeys};
 use efc_common::task::TaskGroup;
-use efc_common::units::parse_bytes;
 use efc_common::{Error, Kind, Result};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, try_join_all};
@@ -55,8 +55,20 @@ const EXTRA_WAIT: Duration = Duration::from_millis(20);
 /// for as long.
 const EXTRA_IDLE: Duration = Duration::from_secs(10);
 
-/// A source, and the keys with which workers reach it.
-pub(super) type KeyedSource = (SourceSpec, Option<StaticKeys>);
+/// A source, the keys with which workers reach it, and how they cache it.
+#[derive(Clone)]
+pub(super) struct KeyedSource {
+    pub(super) spec: SourceSpec,
+    pub(super) keys: Option<StaticKeys>,
+    pub(super) cache: CachePolicy,
+}
+
+impl KeyedSource {
+    pub(super) fn new(spec: SourceSpec, keys: Option<StaticKeys>, cache: CachePolicy, options: &PeersOptions) -> Self {
+        // A worker that applied the limit would also delay all who wait for the same fetch.
+        KeyedSource { spec: if options.throttle.is_some() { spec.without_rates() } else { spec }, keys, cache }
+    }
+}
 
 /// The settings that all connections of a pool share.
 struct PoolSettings {
@@ -98,19 +110,14 @@ impl Pool {
     }
 
     /// Replaces the source and keys that new connections register with their workers.
-    pub(super) fn replace_source(&self, source: SourceSpec, keys: Option<StaticKeys>) {
-        *self.settings.source.write() = Some((source, keys));
+    pub(super) fn replace_source(&self, source: KeyedSource) {
+        *self.settings.source.write() = Some(source);
         // Discard the pooled connections, so that the next request attaches the new source.
         self.remotes.lock().1.clear();
     }
 
     pub(super) fn source(&self) -> Option<KeyedSource> {
         self.settings.source.read().clone()
-    }
-
-    pub(super) fn is_rate_limited(&self) -> bool {
-        let Some((source, _)) = &*self.settings.source.read() else { return false };
-        RATES.iter().filter_map(|name| source.option(name)).any(|rate| parse_bytes(rate).is_ok_and(|rate| rate > 0))
     }
 
     /// Returns the median of `time` over the connections to all workers but `remote`.
@@ -188,6 +195,8 @@ pub(super) struct Remote {
     extra_permits: Arc<Semaphore>,
     turn: AtomicUsize,
     circuit_open: AtomicBool,
+    /// Whether the circuit is open because the worker has another protocol version.
+    is_foreign: AtomicBool,
     /// When the worker last lagged, and for how long it was avoided then.
     lagged: Mutex<Option<(Instant, Duration)>>,
 }
@@ -208,6 +217,7 @@ impl Remote {
             extra_permits: Arc::new(Semaphore::new(extras_max)),
             turn: AtomicUsize::new(0),
             circuit_open: AtomicBool::new(false),
+            is_foreign: AtomicBool::new(false),
             lagged: Mutex::new(None),
         }
     }
@@ -250,12 +260,27 @@ impl Remote {
         Ok(())
     }
 
+    /// Returns whether the worker is known to have another protocol version.
+    pub(super) fn is_foreign(&self) -> bool {
+        self.is_foreign.load(Relaxed)
+    }
+
+    /// Records why a connection could not be made.
+    fn note_refusal(&self, why: &Error) {
+        let is_foreign = why.is(Kind::Unsupported);
+        if !self.is_foreign.swap(is_foreign, Relaxed) && is_foreign {
+            self.log("cache worker has another version; reading without it until both are upgraded", why);
+        }
+    }
+
     /// Opens the circuit and starts the probe, unless it is open already.
     pub(super) fn trip(self: &Arc<Self>, why: &Error) {
         if self.circuit_open.swap(true, Relaxed) {
             return;
         }
-        self.log("cache worker does not answer; failing over to other workers until it recovers", why);
+        if !self.is_foreign() {
+            self.log("cache worker does not answer; failing over to other workers until it recovers", why);
+        }
         self.probe_after(Duration::ZERO);
     }
 
@@ -331,6 +356,7 @@ impl Remote {
         match outcome {
             Ok(c) => Ok((c, true)),
             Err(e) => {
+                self.note_refusal(&e);
                 self.trip(&e);
                 // Report every cause as `Unavailable`, so that the caller tries the next owner or
                 // the origin.
@@ -362,10 +388,9 @@ async fn connect(
             None => Connection::open(&tcp, &me, limit).await?,
         };
         conn.peer().check_worker(&member.id.0)?;
-        let Some((source, keys)) = settings.source.read().clone() else { return Ok(conn) };
-        let id =
-            conn.attach(SLOT, &source, keys.as_ref(), settings.options.cache, limit).await.context("attach source")?;
-        if id != source.cache_id() {
+        let Some(KeyedSource { spec, keys, cache }) = settings.source.read().clone() else { return Ok(conn) };
+        let id = conn.attach(SLOT, &spec, keys.as_ref(), cache, limit).await.context("attach source")?;
+        if id != spec.cache_id() {
             return Err(Error::new(Kind::Corrupt, "worker computed a different id for the source").with("id", id));
         }
         Ok(conn)
@@ -418,11 +443,15 @@ async fn probe(remote: Weak<Remote>, pause: Duration) {
                 for (slot, conn) in r.slots.iter().zip(all) {
                     *slot.lock() = PooledConnection::Ready(conn);
                 }
+                r.is_foreign.store(false, Relaxed);
                 r.circuit_open.store(false, Relaxed);
                 tracing::info!(worker = %r.member.id, "cache worker is reachable again");
                 return;
             }
-            Err(e) => tracing::debug!(worker = %r.member.id, error = %e, "cache worker is still unreachable"),
+            Err(e) => {
+                r.note_refusal(&e);
+                tracing::debug!(worker = %r.member.id, error = %e, "cache worker is still unreachable");
+            }
         }
     }
 }

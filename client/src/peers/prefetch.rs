@@ -1,20 +1,26 @@
-//! Asks workers to load small files and blocks into the cache before they are read.
+//! Asks workers in batches for small files and blocks that will be read soon (decision 0066).
 //!
 //! A worker on this host replies with the files' locations in its memory. Reading those files then
-//! needs no further request. The same reply can be asked for files that are cached already.
+//! needs no further request.
 
+use super::locations::Unread;
 use super::pool::Remote;
-use super::{FileRef, Peers, ReadFlags, wire_read};
+use super::{FileRef, Peers, ReadFlags, no_worker, wire_read};
 use crate::placement;
+use crate::wire::unexpected;
+use efc_common::Result;
 use efc_common::block::BLOCK_BYTES;
 use efc_common::id::ContentId;
 use efc_common::ring::RingKey;
-use efc_common::{Error, Kind, Result};
-use efc_proto::data::{Read, ReadMany, Tally};
-use efc_proto::frame::Message;
-use futures::future::{join_all, try_join_all};
-use std::collections::BTreeMap;
+use efc_proto::data::{Prefetch, Prefetched, Read, Tally, Via};
+use efc_proto::frame::{ITEMS_MAX, Message};
+use efc_proto::status::from_fail;
+use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
+
+/// The most data that one batch names, so that a slow origin still delivers it within a deadline.
+const BATCH_BYTES_MAX: u64 = 32 << 20;
 
 /// A small file or a block to prefetch.
 #[derive(Debug, Clone)]
@@ -23,99 +29,153 @@ pub struct PrefetchItem {
     pub file: FileRef,
     /// The start of the block, in bytes.
     pub offset: u64,
+    /// Whether the item may come from the origin.
+    pub may_fetch: bool,
 }
 
-/// The items for one worker, each with its index among all items.
-type Batch<'a> = (Arc<Remote>, Vec<(usize, &'a PrefetchItem)>);
-
-impl Peers {
-    /// Asks the worker that owns each item to fetch it. Accepts up to 128 items. Returns the
-    /// indexes of the items that were already cached or being fetched.
-    ///
-    /// # Errors
-    /// Returns [`Kind::NoSpace`] if a worker's cache is full, and
-    /// [`Kind::Busy`] if the source is rate-limited. Can also fail like a read.
-    pub async fn prefetch(&self, items: &[PrefetchItem]) -> Result<Vec<usize>> {
-        let request = |prefetch| ReadMany { prefetch, ..ReadMany::default() };
-        let sent = self.by_owner(items).map(|batch| self.send_batch(batch, request));
-        Ok(join_all(sent).await.into_iter().collect::<Result<Vec<_>>>()?.concat())
+impl PrefetchItem {
+    /// Returns the bytes of the file that the item covers.
+    pub fn range(&self) -> Range<u64> {
+        self.offset..self.file.size.min(self.offset + u64::from(BLOCK_BYTES))
     }
 
-    /// Asks the workers on this host where they keep these small files, for [`Peers::read_shared`].
-    /// Accepts up to 128 files, and fetches nothing.
+    fn bytes(&self) -> u64 {
+        self.range().end - self.offset
+    }
+
+    fn key(&self) -> RingKey {
+        RingKey::block(self.file.content, self.offset)
+    }
+}
+
+/// When this host's worker copies a file that another worker owns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HostCopy {
+    /// It only says where its existing copy is.
+    Never,
+    /// The host has asked for the file before.
+    IfRepeated,
+    /// It has room that nobody is using.
+    IfRoom,
+}
+
+impl Peers {
+    /// Divides `all` into batches that have one owner each, and keeps their order within a batch.
+    pub fn batches<T>(&self, all: Vec<T>, item_of: impl Fn(&T) -> &PrefetchItem) -> Vec<Vec<T>> {
+        let zone = self.zone();
+        let mut batches = Vec::<(Vec<T>, u64)>::new();
+        let mut open = HashMap::new();
+        for one in all {
+            let item = item_of(&one);
+            let owner = placement::first_owner(&zone.ring, item.key()).map(|owner| &owner.id);
+            let has_room = |at: &usize| batches[*at].0.len() < ITEMS_MAX && batches[*at].1 < BATCH_BYTES_MAX;
+            let at = open.get(&owner).copied().filter(has_room).unwrap_or(batches.len());
+            if at == batches.len() {
+                open.insert(owner, at);
+                batches.push((Vec::new(), 0));
+            }
+            let (batch, bytes) = &mut batches[at];
+            *bytes += item.bytes();
+            batch.push(one);
+        }
+        batches.into_iter().map(|(batch, _)| batch).collect()
+    }
+
+    /// Returns whether the owner of an item is on another host.
+    pub fn is_far(&self, item: &PrefetchItem) -> bool {
+        self.first_owner(item).is_some_and(|owner| !owner.is_beside())
+    }
+
+    /// Returns whether this host has a worker that can keep copies.
+    pub fn has_host_worker(&self) -> bool {
+        self.inner.host_worker().is_some()
+    }
+
+    /// Returns whether [`Peers::read_shared`] has a location for a small file, which may be stale.
+    pub fn is_located(&self, content: ContentId) -> bool {
+        self.inner.locations.knows(content)
+    }
+
+    fn first_owner(&self, item: &PrefetchItem) -> Option<Arc<Remote>> {
+        placement::first_owner(&self.zone().ring, item.key()).map(|owner| self.inner.pool.remote(owner))
+    }
+
+    /// Sends one of the [`Peers::batches`] to its owner. Returns for each item whether that has
+    /// fetched it, or why it lacks it:
+    ///
+    /// - `NoSpace` if its cache is full.
+    /// - `Busy` if the source has a rate limit.
+    /// - `NotFound` if the item may not be fetched.
     ///
     /// # Errors
-    /// Returns [`Kind::Invalid`] if a worker is too old. Can also fail like a read.
-    pub async fn locate(&self, files: impl Iterator<Item = FileRef>) -> Result<()> {
-        let unknown = files.filter(|file| !self.inner.locations.knows(file.content));
-        let items = Vec::from_iter(unknown.map(|file| PrefetchItem { file, offset: 0 }));
-        let request = |locate| ReadMany { locate, ..ReadMany::default() };
-        let host = self.inner.host_worker();
-        let beside =
-            |(owner, items): (Arc<Remote>, _)| Some((if owner.is_beside() { owner } else { host.clone()? }, items));
-        let mut local: Vec<Batch<'_>> = Vec::new();
-        for (worker, items) in self.by_owner(&items).filter_map(beside) {
-            match local.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &worker)) {
-                Some((_, all)) => all.extend(items),
-                None => local.push((worker, items)),
-            }
-        }
-        try_join_all(local.into_iter().map(|batch| self.send_batch(batch, request))).await.map(drop)
+    /// Fails like a read.
+    pub async fn prefetch(&self, batch: &[&PrefetchItem]) -> Result<Vec<Result<bool>>> {
+        let owner = batch.first().and_then(|item| self.first_owner(item)).ok_or_else(|| no_worker(None))?;
+        let items = batch.iter().map(|item| wire_item(item, !item.may_fetch, Via::Owner)).collect();
+        self.send_batch(&owner, batch, items).await
+    }
+
+    /// Like [`Peers::prefetch`], but asks this host's worker for copies. Nothing comes from the
+    /// origin.
+    ///
+    /// # Errors
+    /// Fails like a read.
+    pub async fn copy_to_host(&self, batch: &[&PrefetchItem], when: HostCopy) -> Result<Vec<Result<bool>>> {
+        let host = self.inner.host_worker().ok_or_else(|| no_worker(None))?;
+        let via = match when {
+            HostCopy::Never => Via::Owner,
+            HostCopy::IfRepeated => Via::CopyIfRepeated,
+            HostCopy::IfRoom => Via::CopyIfRoom,
+        };
+        self.send_batch(&host, batch, batch.iter().map(|item| wire_item(item, true, via)).collect()).await
     }
 
     /// Adds `amount` to the count of what the clients of this source have lately read of a `set`,
     /// and returns the sum.
     ///
     /// # Errors
-    /// Returns [`Kind::Invalid`] if the worker is too old. Can also fail like a read.
+    /// Fails like a read.
     pub async fn tally(&self, set: ContentId, amount: u64) -> Result<u64> {
         let ring = self.inner.ring.current();
-        let owner = placement::first_owner(&ring, RingKey::block(set, 0));
-        let remote = self.inner.pool.remote(owner.ok_or_else(|| Error::new(Kind::Unavailable, "no worker"))?);
-        remote.check_circuit()?;
-        let tally = Some(Tally { slot: super::pool::SLOT, set: set.0.to_vec().into(), amount });
-        let (_, frames) = self.inner.exchange(&remote, &ReadMany { tally, ..ReadMany::default() }.into(), 0).await?;
-        Ok(frames
-            .iter()
-            .map(|frame| if let Message::Data(reply) = &frame.message { reply.total } else { 0 })
-            .max()
-            .unwrap_or(0))
-    }
-
-    fn by_owner<'a>(&self, items: &'a [PrefetchItem]) -> impl Iterator<Item = Batch<'a>> + use<'a> {
-        let zone = self.zone();
-        let mut batches = BTreeMap::new();
-        for (index, item) in items.iter().enumerate() {
-            let key = RingKey::block(item.file.content, item.offset);
-            let Some(owner) = placement::first_owner(&zone.ring, key) else { continue };
-            let new = || (self.inner.pool.remote(owner), Vec::new());
-            batches.entry(&owner.id).or_insert_with(new).1.push((index, item));
+        let owner = placement::first_owner(&ring, RingKey::block(set, 0)).ok_or_else(|| no_worker(None))?;
+        let tally = Tally { slot: super::pool::SLOT, set: set.0.to_vec().into(), amount };
+        match self.ask(owner, &tally.into()).await?.pop().map(|frame| frame.message) {
+            Some(Message::Data(reply)) => Ok(reply.total),
+            other => Err(unexpected(&other)),
         }
-        Vec::from_iter(batches.into_values()).into_iter()
     }
 
-    /// Remembers the locations in the reply, and returns the indexes of the cached items.
-    async fn send_batch(&self, (remote, items): Batch<'_>, request: fn(Vec<Read>) -> ReadMany) -> Result<Vec<usize>> {
+    /// Sends the `items` that stand for `batch`, and remembers the locations in the reply.
+    async fn send_batch(
+        &self,
+        remote: &Arc<Remote>,
+        batch: &[&PrefetchItem],
+        items: Vec<Read>,
+    ) -> Result<Vec<Result<bool>>> {
         remote.check_circuit()?;
-        let read = |(_, item): &(usize, &PrefetchItem)| Read {
-            by_location: true,
-            ..wire_read(
-                &item.file,
-                &(item.offset..item.file.size.min(item.offset + BLOCK_BYTES as u64)),
-                ReadFlags::default(),
-            )
+        let are_copies = items.iter().any(|read| read.via().is_copy());
+        let (conn, mut frames) = self.inner.exchange(remote, &Prefetch { items }.into(), 0).await?;
+        let reply = match frames.pop().map(|frame| frame.message) {
+            Some(Message::Data(reply)) if reply.files.len() == batch.len() => reply,
+            other => return Err(unexpected(&other)),
         };
-        let request = request(items.iter().map(read).collect());
-        let (conn, frames) = self.inner.exchange(&remote, &request.into(), 0).await?;
-        let mut cached = Vec::new();
-        for frame in frames {
-            let Message::Data(reply) = frame.message else { continue };
-            for ((index, item), placed) in items.iter().zip(reply.files) {
-                cached.extend(placed.was_cached.then_some(*index));
-                let id = placed.content[..].try_into().ok().map(ContentId);
-                self.inner.locations().remember(item.file.content, 0, &placed.locations, &conn, id);
+        let locations = self.inner.locations();
+        let note = |(item, outcome): (&&PrefetchItem, Prefetched)| {
+            if let Some(fail) = &outcome.fail {
+                return Err(from_fail(fail));
             }
-        }
-        Ok(cached)
+            if outcome.was_fetched {
+                locations.owe(item.bytes());
+            }
+            let id = outcome.content[..].try_into().ok().map(ContentId);
+            let unread = (id.is_some() || item.may_fetch && are_copies).then_some(Unread { id });
+            locations.remember(item.file.content, 0, &outcome.locations, &conn, unread);
+            Ok(outcome.was_fetched)
+        };
+        Ok(batch.iter().zip(reply.files).map(note).collect())
     }
+}
+
+fn wire_item(item: &PrefetchItem, cached_only: bool, via: Via) -> Read {
+    Read { by_location: true, via: via.into(), ..wire_read(&item.file, &item.range(), ReadFlags { cached_only }) }
 }

@@ -11,8 +11,7 @@ use super::payload::{Payload, SharedRun};
 use super::pool::Remote;
 use super::request::Hop;
 use super::{
-    Chunk, FileRef, PeersState, ReadFlags, Tier, count_error, is_copy, next_owner_may_help, no_worker, reply_bytes,
-    wire_read,
+    Chunk, FileRef, PeersState, ReadFlags, Tier, count_error, next_owner_may_help, no_worker, reply_bytes, wire_read,
 };
 use crate::wire::{Connection, Replies, unexpected};
 use efc_common::block::widen;
@@ -43,6 +42,8 @@ pub struct ReadStream {
     deadline: Instant,
     /// The workers that have not been tried yet. `None` before the first request.
     route: Option<VecDeque<Hop>>,
+    /// The latest worker that was tried after the route.
+    stand_in: Option<Arc<Remote>>,
     current: Option<ReadAttempt>,
     last_error: Option<Error>,
     failed_at: Option<Instant>,
@@ -63,12 +64,19 @@ struct ReadAttempt {
 
 impl ReadStream {
     pub(super) fn new(peers: Arc<PeersState>, file: FileRef, range: Range<u64>, flags: ReadFlags) -> Self {
-        let deadline = Instant::now() + peers.options.deadline;
-        let evicted = None;
-        let route = None;
-        let current = None;
-        let last_error = None;
-        ReadStream { peers, file, left: range, flags, evicted, deadline, route, current, last_error, failed_at: None }
+        ReadStream {
+            deadline: Instant::now() + peers.options.deadline,
+            peers,
+            file,
+            left: range,
+            flags,
+            evicted: None,
+            route: None,
+            stand_in: None,
+            current: None,
+            last_error: None,
+            failed_at: None,
+        }
     }
 
     /// Returns the next chunk, or `None` at the end of the range.
@@ -191,7 +199,10 @@ impl ReadStream {
         loop {
             let key = self.key();
             let route = self.route.get_or_insert_with(|| self.peers.route(key, self.flags));
-            let Some((remote, via)) = route.pop_front() else { return Err(no_worker(self.last_error.take())) };
+            let mut stand_in = || self.peers.stand_in(&self.peers.zone.current().ring, key, &mut self.stand_in);
+            let Some((remote, via)) = route.pop_front().or_else(|| Some((stand_in()?, Via::Owner))) else {
+                return Err(no_worker(self.last_error.take()));
+            };
             match self.request((remote, via), false).await {
                 Ok(c) => return Ok(c),
                 Err(e) => self.record_error(e, via)?,
@@ -231,7 +242,7 @@ impl ReadStream {
     /// Counts an error, and returns it if failing over cannot help.
     fn record_error(&mut self, e: Error, via: Via) -> Result<()> {
         // Most requests for a copy fail, because there is none.
-        if is_copy(via) && !e.is(Kind::Corrupt) {
+        if via.is_copy() && !e.is(Kind::Corrupt) {
             return Ok(());
         }
         count_error(&e);
@@ -337,6 +348,7 @@ fn chunk<D>(d: &data::Data, bytes: D) -> Chunk<D> {
         local: !d.relayed,
         spent,
         refetched: d.refetched,
+        was_removed: d.was_removed,
         prefetched: d.prefetched,
         head_start: d.head_start,
     }

@@ -4,7 +4,7 @@ use super::pool::Remote;
 use super::{PeersState, ReadFlags, count_error, next_owner_may_help, no_worker};
 use crate::placement;
 use crate::wire::{Connection, Replies};
-use efc_common::ring::{Ring, RingKey};
+use efc_common::ring::{Member, Ring, RingKey};
 use efc_common::usage::CROSS_ZONE_BYTES;
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::Via;
@@ -29,6 +29,20 @@ impl PeersState {
     /// Returns the reachable owners of a block in this client's zone.
     pub(super) fn owners(&self, key: RingKey) -> Vec<Arc<Remote>> {
         self.owners_in(&self.zone.current().ring, key)
+    }
+
+    /// Returns the worker to try after the owners of `key`, if one of those has another protocol
+    /// version. The origin may refuse this client what it allows the workers. `tried` is the
+    /// previous result, which is not repeated.
+    pub(super) fn stand_in(&self, ring: &Ring, key: RingKey, tried: &mut Option<Arc<Remote>>) -> Option<Arc<Remote>> {
+        let is_foreign = |member: &&Member| self.pool.remote(member).is_foreign();
+        if !placement::owners(ring, key).iter().any(is_foreign) {
+            return None;
+        }
+        let mut ranked = ring.owners(key, ring.members().len()).into_iter().map(|member| self.pool.remote(member));
+        let next = ranked.find(|remote| remote.check_circuit().is_ok())?;
+        let is_repeat = tried.replace(next.clone()).is_some_and(|before| Arc::ptr_eq(&before, &next));
+        (!is_repeat).then_some(next)
     }
 
     /// Returns the worker that keeps this host's copies.
@@ -68,10 +82,11 @@ impl PeersState {
         bulk_max: usize,
     ) -> Result<Vec<Frame>> {
         let mut last = None;
-        let owners = self.owners_in(ring, key);
-        for (rank, remote) in owners.iter().enumerate() {
+        let mut owners = VecDeque::from(self.owners_in(ring, key));
+        let mut stand_in = None;
+        while let Some(remote) = &owners.pop_front().or_else(|| self.stand_in(ring, key, &mut stand_in)) {
             // Other requests are about what one particular worker has cached.
-            let next = if matches!(message, Message::List(_)) { owners.get(rank + 1) } else { None };
+            let next = if matches!(message, Message::List(_)) { owners.front() } else { None };
             let second = next.map(|next| self.request_one(next, message, bulk_max));
             match self.hedged(remote, self.request_one(remote, message, bulk_max), second).await {
                 Err(e) if next_owner_may_help(&e) => {
@@ -177,6 +192,14 @@ impl PeersState {
     fn note_frame(&self, conn: &Connection, frame: &Frame) {
         self.count_traffic(conn, frame.bulk.len());
         if let Message::Data(data) = &frame.message {
+            // A warm-up has waited for its bytes beforehand.
+            let has_data = !frame.bulk.is_empty() || data.shared_len > 0;
+            if data.prefetched {
+                self.locations.settle(frame.bulk.len() as u64 + u64::from(data.shared_len));
+            }
+            if let Some(throttle) = self.options.throttle.as_ref().filter(|_| data.filled > 0 && has_data) {
+                throttle.owe(1, data.filled.into());
+            }
             for short in &data.public {
                 self.public.lock().insert(*short, ());
             }

@@ -65,6 +65,11 @@ impl Peers {
     }
 
     async fn fill_zone(&self, zone: &str, file: &FileRef, range: Range<u64>, replicas: Replicas) -> Result<u64> {
+        if let Some(throttle) = self.throttle().filter(|throttle| throttle.rates().is_limited())
+            && self.request_fill(zone, file, range.clone(), true).await.is_err()
+        {
+            throttle.take(1, range.end - range.start).await;
+        }
         if replicas.0 < 2 {
             return self.request_fill(zone, file, range, false).await;
         }

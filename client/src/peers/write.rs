@@ -99,8 +99,8 @@ impl Peers {
     /// # Errors
     /// Fails if it cannot be encoded.
     pub async fn describe_source(&self) -> Result<data::Attach> {
-        let (spec, keys) = self.inner.pool.source().ok_or_else(|| no_worker(None))?;
-        describe_source(&spec, keys.as_ref(), self.inner.options.cache).await
+        let source = self.inner.pool.source().ok_or_else(|| no_worker(None))?;
+        describe_source(&source.spec, source.keys.as_ref(), source.cache).await
     }
 
     /// Lets the owner of `key` copy a file of this source, or else the next worker in the ring.
@@ -122,7 +122,7 @@ impl Peers {
     async fn write(&self, remote: &Arc<Remote>, message: Message, bytes: usize, limit: Duration) -> Result<()> {
         let (conn, _) = remote.connection(false).await?;
         if !conn.takes_writes() {
-            return Err(Error::new(Kind::Unsupported, "the worker is too old, or takes no data from a tenant"));
+            return Err(Error::new(Kind::Unsupported, "the worker takes no data from a tenant"));
         }
         self.inner.count_traffic(&conn, bytes);
         let in_flight = if matches!(message, Message::Offer(_)) { &self.inner.offers } else { &self.inner.replicas };

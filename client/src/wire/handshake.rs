@@ -11,15 +11,7 @@ use efc_proto::status::from_fail;
 
 pub(super) fn hello(me: &Identity, share: bool) -> data::Hello {
     let Identity { cluster, peer, epoch, .. } = me.clone();
-    data::Hello {
-        protocol: PROTOCOL_VERSION,
-        cluster,
-        peer,
-        epoch,
-        share,
-        knows_directories: share,
-        ..Default::default()
-    }
+    data::Hello { protocol: PROTOCOL_VERSION, cluster, peer, epoch, share, ..Default::default() }
 }
 
 pub(super) fn greeting(me: &Identity, share: bool) -> Result<BytesMut> {
@@ -36,9 +28,9 @@ pub(crate) async fn describe_source(
     let spec_json = json(serde_json::to_string(spec))?;
     let keys_json = keys.map_or(Ok(String::new()), |k| json(serde_json::to_string(k)))?;
     let ttl_ms = cache.ttl.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX).max(1));
-    let pin = cache.pin;
-    let dataset = cache.dataset;
-    Ok(data::Attach { slot: 0, spec_json, keys_json, ttl_ms, pin, dataset, ca_pem: authorities(spec).await })
+    let CachePolicy { pin, dataset, revision: dataset_revision, .. } = cache;
+    let ca_pem = authorities(spec).await;
+    Ok(data::Attach { slot: 0, spec_json, keys_json, ttl_ms, pin, dataset, ca_pem, dataset_revision })
 }
 
 /// Returns the certificates in the source's `ca_file`, without anything else in that file. An

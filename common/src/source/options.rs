@@ -87,12 +87,12 @@ pub const OPTIONS: &[SourceOption] = &[
     SourceOption {
         name: "request_rate",
         kinds: ANY,
-        help: "maximum requests per second for each process (0 = no limit)",
+        help: "maximum requests and reads per second of a mount or a command (0 = no limit)",
     },
     SourceOption {
         name: "bandwidth",
         kinds: ANY,
-        help: "maximum bytes per second for each process, for example 1GiB (0 = no limit)",
+        help: "maximum bytes per second of a mount or a command, cached or not, for example 1GiB (0 = no limit)",
     },
     SourceOption { name: "timeout", kinds: REMOTE, help: "how long a single request may stall (default 15s)" },
     SourceOption {

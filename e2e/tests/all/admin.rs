@@ -142,7 +142,7 @@ fn errors_name_the_missing_master_or_worker() -> Result<()> {
 
 #[test]
 fn masters_are_shown_removed_and_added() -> Result<()> {
-    let mut c = Cluster::start(3, &[])?;
+    let mut c = Cluster::start(3, &[worker("16MiB")])?;
     let status = c.efc(&["status"])?;
     let leader = number(&status, "/leader");
     assert_eq!(status["masters"].as_array().map(Vec::len), Some(3));

@@ -77,8 +77,9 @@ fn warm_reads_are_served_from_the_kernel_cache() {
     // On a writable mount, the kernel refreshes the access time once after a READ.
     warm(&writer);
     let mut asked = warm(&writer);
-    // The kernel does not cache names on a writable mount, so it looks up every path component.
-    assert_eq!(asked.remove("lookup"), Some(2 * files));
+    // The kernel looks up each file, and its directory unless that is lent (see `lent_names.rs`).
+    let lookups = asked.remove("lookup").expect("lookups");
+    assert!((files..=2 * files).contains(&lookups), "{lookups} lookups");
     let opens = BTreeMap::from([("open".to_string(), files), ("release".to_string(), files)]);
     assert_eq!(asked, opens, "a read-write mount must receive only lookups, opens and releases");
     // Within one lease period, each mount needs a grant for the root and for each directory. The

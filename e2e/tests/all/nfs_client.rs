@@ -344,3 +344,53 @@ fn a_file_that_is_open_for_writing_or_was_just_written_is_cached() -> Result<()>
     assert!(fs::read(mount.path.join("table"))?.starts_with(b"ours"));
     Ok(())
 }
+
+/// Returns how many calls of a kind the mount itself has sent.
+fn calls(mount: &Mount, kind: &str) -> Result<u64> {
+    Ok(mount.stats()?["origin_requests"][kind].as_u64().unwrap_or(0))
+}
+
+#[test]
+fn a_close_to_open_mount_lists_an_unchanged_directory_once() -> Result<()> {
+    let nas = Nas::start(GaneshaOptions::default())?;
+    (0..8).try_for_each(|n| fs::create_dir_all(nas.at(&format!("tree/{n}"))))?;
+    let mount = nas.mount(&["rw", "acregmin=60", &nas.version_3()])?;
+    for _ in 0..3 {
+        run_in(&mount.path.join("tree"), "find", &[".", "-ls"]);
+    }
+    assert_eq!(calls(&mount, "readdir")?, 9);
+    fs::write(nas.at("tree/5/new"), "")?;
+    assert_eq!(fs::read_dir(mount.path.join("tree/5"))?.count(), 1);
+    mount.finish(&[])
+}
+
+#[test]
+fn a_job_in_many_directories_has_their_listings_renewed_until_it_ends() -> Result<()> {
+    const DIRS: u64 = 60;
+    let nas = Nas::start(GaneshaOptions::default())?;
+    let names = Vec::from_iter((0..DIRS * 10).map(|n| format!("{}/{}", n % DIRS, n / DIRS)));
+    (0..DIRS).try_for_each(|dir| fs::create_dir(nas.at(&dir.to_string())))?;
+    names.iter().try_for_each(|name| fs::write(nas.at(name), ""))?;
+    let mount = nas.mount(&["ro", "acregmax=3", &nas.version_3()])?;
+    let renewed = || anyhow::Ok(mount.stats()?["listings_ahead"]["renewed"].as_u64().unwrap_or(0));
+    let mut steps = names.chunks(10).cycle();
+    let mut run_until = |count| {
+        wait_for("renewals", TIMEOUT, || {
+            for name in steps.next().unwrap_or_default() {
+                fs::metadata(mount.path.join(name))?;
+            }
+            Ok(renewed()? >= count)
+        })
+    };
+    run_until(DIRS)?;
+    let lookups = calls(&mount, "lookup")?;
+    run_until(3 * DIRS)?;
+    let later = calls(&mount, "lookup")? - lookups;
+    assert!(later < 2 * DIRS, "{later} lookups, and each expiry would cost three in each directory");
+
+    std::thread::sleep(Duration::from_secs(3));
+    let idle = calls(&mount, "readdir")?;
+    std::thread::sleep(Duration::from_secs(3));
+    assert_eq!(calls(&mount, "readdir")?, idle);
+    mount.finish(&[])
+}

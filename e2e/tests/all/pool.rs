@@ -128,6 +128,8 @@ fn planned_changes_to_the_ring_fetch_nothing_again() -> Result<()> {
 
     p.cluster.workers[2].kill();
     p.cluster.workers[3].kill();
+    // This uses up what the mount has loaded ahead.
+    p.gets()?;
     ensure!(p.gets()? >= 80, "the reads must have depended on the workers");
     p.mount.finish(&[WARNINGS, &["reads bypass the workers"]].concat())
 }
@@ -180,6 +182,31 @@ fn a_host_keeps_a_copy_of_what_it_reads_again() -> Result<()> {
     assert_eq!((p.gets()?, p.cluster.metric(SENT, "")?), (0, sent), "the third pass stays on the host");
     ensure!(sent > 0.0 && p.cluster.workers[0].metric(MOVED, "copied")? == p.cluster.metric(MOVED, "copied")?);
     p.finish()
+}
+
+#[test]
+fn a_shuffled_epoch_needs_few_requests_from_any_host() -> Result<()> {
+    const FILES: usize = 1500;
+    let server = OssServer::start_with(OssOptions::s3())?;
+    let files: FileList =
+        Arc::new((0..FILES).map(|n| (PathBuf::from(format!("f{:04}", n * 619 % FILES)), 3000)).collect());
+    for (path, size) in &*files {
+        server.put("data", path.as_os_str().as_encoded_bytes(), content(path, *size));
+    }
+    let cluster = Cluster::start(1, &hosts(3))?;
+    let requests = || anyhow::Ok(cluster.metric("efc_data_requests_total", "op=\"Read\"")? as usize);
+    // The first host finds the cache cold, and the last one has no worker.
+    for host in ["n1", "n2", "elsewhere"] {
+        let mount = mount_on(host, &cluster, &server, "consistency=immutable", &[])?;
+        let before = requests()?;
+        read(&mount, &files)?;
+        let single = requests()? - before;
+        ensure!(single < FILES / 2, "{host}: {single} requests for {FILES} files");
+        mount.finish(&[])?;
+    }
+    assert_eq!(server.stats().range_gets, FILES as u64);
+    assert_eq!(cluster.workers[2].metric(MOVED, "copied")?, 0.0, "nobody has read on that host");
+    cluster.check_logs(&[])
 }
 
 #[test]

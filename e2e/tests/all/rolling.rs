@@ -14,7 +14,7 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// Warnings that are expected while a peer is briefly unavailable.
-const RESTART_WARNINGS: &[&str] = &[
+pub(crate) const RESTART_WARNINGS: &[&str] = &[
     "heartbeat failed; continuing to serve",
     "no master is reachable; using the last known ring",
     "masters do not answer; reads continue",

@@ -295,3 +295,80 @@ fn commits_share_their_cached_files_and_outlast_the_hub() -> Result<()> {
     crate::snapshots::assert_fails(mount(3), "limits our request rate");
     Ok(())
 }
+
+/// What a [`signing_hub`] has answered, and how it behaves.
+#[derive(Default)]
+struct SigningHub {
+    questions: AtomicU64,
+    refusals: AtomicU64,
+    downloads: AtomicU64,
+    /// Whether an address for any range is refused.
+    needs_range: bool,
+}
+
+const SIGNED_BYTES: usize = 16 << 20;
+/// The first address for all ranges expires after this many downloads.
+const EARLY_DOWNLOADS: u64 = 5;
+
+/// Serves a renamed repository, which redirects to addresses that are signed for the range of the
+/// question. Each byte of its file is the number of its MiB.
+fn signing_hub(state: &'static SigningHub) -> Router {
+    let range_in =
+        |headers: &HeaderMap| headers.get(RANGE).map_or("any", |range| range.to_str().expect("text")).to_owned();
+    let period = || u64::from(state.downloads.load(Relaxed) >= EARLY_DOWNLOADS);
+    let revision = async || json!({"sha": "a".repeat(40), "lastModified": "2026-01-02T03:04:05Z"}).to_string();
+    let tree = async || json!([{"type": "file", "path": "weights", "oid": "1", "size": SIGNED_BYTES}]).to_string();
+    let sign = move |headers: HeaderMap| async move {
+        state.questions.fetch_add(1, Relaxed);
+        Redirect::temporary(&format!("/cdn/{}/{}", period(), range_in(&headers)))
+    };
+    let download = move |Segments((signed_in, signed)): Segments<(u64, String)>, headers: HeaderMap| async move {
+        let range = range_in(&headers);
+        if signed != range && (signed != "any" || state.needs_range) {
+            state.refusals.fetch_add(1, Relaxed);
+            return StatusCode::FORBIDDEN.into_response();
+        }
+        if signed == "any" && signed_in < period() {
+            return StatusCode::FORBIDDEN.into_response();
+        }
+        state.downloads.fetch_add(1, Relaxed);
+        let (first, last) = range["bytes=".len()..].split_once('-').expect("a range");
+        let [first, last] = [first, last].map(|offset| offset.parse::<usize>().expect("an offset"));
+        let bytes = signed_content(first..last + 1);
+        (StatusCode::PARTIAL_CONTENT, [(CONTENT_RANGE, format!("bytes {first}-{last}/{SIGNED_BYTES}"))], bytes)
+            .into_response()
+    };
+    Router::new()
+        .route("/api/models/org/model/revision/{name}", get(revision))
+        .route("/api/models/org/model/tree/{commit}", get(tree))
+        .route("/org/model/resolve/{commit}/weights", get(async || Redirect::temporary("/renamed")))
+        .route("/renamed", get(sign))
+        .route("/cdn/{period}/{range}", get(download))
+}
+
+fn signed_content(range: std::ops::Range<usize>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for mib in range.start >> 20..range.end.div_ceil(1 << 20) {
+        bytes.extend(vec![mib as u8; range.end.min((mib + 1) << 20) - range.start.max(mib << 20)]);
+    }
+    bytes
+}
+
+#[test]
+fn a_hub_that_signs_ranges_is_asked_for_one_address_for_all_of_them() -> Result<()> {
+    for needs_range in [false, true] {
+        let state: &SigningHub = Box::leak(Box::new(SigningHub { needs_range, ..SigningHub::default() }));
+        let (_server, hub) = serve(signing_hub(state))?;
+        let cluster = cluster()?;
+        // Without read-ahead, there are enough ranges for an address to expire.
+        let options = [&*cluster.option(), "prefetch=off", "readahead=0", "workers_only", &format!("endpoint={hub}")];
+        let mount = Mount::start("hf://org/model", &options, &[])?;
+        let weights = mount.path.join("weights");
+        assert!(within(TIMEOUT, || fs::read(weights))? == signed_content(0..SIGNED_BYTES));
+        mount.unmount()?;
+        assert_eq!(state.refusals.load(Relaxed), u64::from(needs_range));
+        let questions = state.questions.load(Relaxed);
+        assert!(needs_range || questions == 3, "{questions} questions");
+    }
+    Ok(())
+}

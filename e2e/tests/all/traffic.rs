@@ -177,6 +177,29 @@ fn a_listing_confirms_cached_attributes_until_they_change() {
     }
 }
 
+#[test]
+fn a_file_whose_attributes_come_too_late_is_not_fetched_ahead_again() {
+    const FILES: u64 = 8;
+    let source = Source::new("s3");
+    for number in 0..FILES {
+        store(&source).put("b", format!("d/{number}"), "data");
+    }
+    let mount = source.mount(&["rw"]);
+    let mut names: Vec<_> =
+        on(&mount, |top| fs::read_dir(top.join("d"))?.map(|entry| Ok(entry?.file_name())).collect());
+    let first = names.remove(0);
+    for name in &names {
+        let slow = Fault::on("head", Action::Latency { ms: 3000 });
+        store(&source).fault(slow.keys(&format!("d/{}", name.display())).times(1));
+    }
+    on(&mount, move |top| fs::metadata(top.join("d").join(first)));
+    assert_eq!(store(&source).stats().faults, FILES - 1);
+    store(&source).reset_stats();
+    on(&mount, move |top| fs::metadata(top.join("d").join(&names[0])));
+    assert_eq!(store(&source).stats().of("head"), 1);
+    mount.unmount().expect("unmount");
+}
+
 /// Mounts take an unchanged time in a listing for unchanged attributes.
 #[test]
 fn a_chmod_reaches_another_mount_on_minio_and_seaweedfs() -> anyhow::Result<()> {

@@ -348,7 +348,7 @@ async fn ask_without_keys(cluster: &Cluster, endpoint: &str, secret: &str) -> Re
     for role in ["tenant", "client"] {
         let worker = open_worker(cluster, &trust(pki, role)?).await?;
         let attach = async |spec: &SourceSpec, dataset| {
-            worker.attach(0, spec, None, CachePolicy { pin: true, ttl: None, dataset }, LIMIT).await
+            worker.attach(0, spec, None, CachePolicy { pin: true, ttl: None, dataset, revision: 0 }, LIMIT).await
         };
         ensure!(is_denied(attach(&source("s3://b", secret)?, 1).await), "{role} got the keys for the whole bucket");
         ensure!(is_denied(attach(&source("s3://b/env", "env")?, 2).await), "{role} got the worker's environment");
@@ -359,7 +359,10 @@ async fn ask_without_keys(cluster: &Cluster, endpoint: &str, secret: &str) -> Re
         }
         let manage = |action: Action| {
             let data::Read { locator, version, size, .. } = read.clone();
-            ask(&worker, data::Manage { action: action.into(), slot: 0, locator, version, size, place: None })
+            ask(
+                &worker,
+                data::Manage { action: action.into(), slot: 0, locator, version, size, place: None, pin: None },
+            )
         };
         let stat = manage(Action::Stat).await?;
         ensure!(matches!(&stat, Message::Managed(m) if (m.bytes, m.pinned_bytes) == (4, 0)), "{role}: {stat:?}");

@@ -65,13 +65,22 @@ pub(super) async fn may_open_existing(thread: u32) -> bool {
     let call = system_call(thread).await.unwrap_or_default();
     let mut words = call.split_whitespace();
     match words.next().and_then(|number| number.parse().ok()) {
-        Some(libc::SYS_openat) => {
-            let flags = words.nth(2).and_then(|flags| u64::from_str_radix(flags.strip_prefix("0x")?, 16).ok());
-            flags.is_none_or(|flags| flags & libc::O_CREAT as u64 == 0)
-        }
+        Some(libc::SYS_openat) => !has_create_flag(words),
         // A worker thread of io_uring shows no call.
         number => number.is_none_or(|number| number <= 0 || OPENING.contains(&number)),
     }
+}
+
+/// Returns whether a thread is known to be in a system call that may create the file it opens.
+pub(super) async fn is_creating(thread: u32) -> bool {
+    let call = system_call(thread).await.unwrap_or_default();
+    let mut words = call.split_whitespace();
+    words.next().and_then(|number| number.parse().ok()) == Some(libc::SYS_openat) && has_create_flag(words)
+}
+
+fn has_create_flag<'a>(mut arguments_of_openat: impl Iterator<Item = &'a str>) -> bool {
+    let flags = arguments_of_openat.nth(2).and_then(|flags| u64::from_str_radix(flags.strip_prefix("0x")?, 16).ok());
+    flags.is_some_and(|flags| flags & libc::O_CREAT as u64 != 0)
 }
 
 /// Returns whether a thread is known to be in a system call that gets an extended attribute.

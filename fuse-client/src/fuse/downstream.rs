@@ -160,6 +160,10 @@ impl Downstream for KernelCache {
         callers::may_open_existing(thread).await
     }
 
+    async fn is_creating(&self, thread: u32) -> bool {
+        callers::is_creating(thread).await
+    }
+
     async fn is_getting_xattr(&self, thread: u32) -> bool {
         callers::is_getting_xattr(thread).await
     }

@@ -33,6 +33,7 @@ pub(crate) struct FuseFs {
     pub(crate) duplicates: Option<Arc<DuplicateRequestCache>>,
     /// Whether this is the mount's only source. ENOSYS would affect all others.
     pub(crate) is_alone: bool,
+    pub(crate) desk: Arc<crate::questions::HelpDesk>,
 }
 
 impl FuseFs {

@@ -202,7 +202,11 @@ impl FileSystem for FuseFs {
 
     fn announce(&self, ctx: &Caller, node: u64, fh: u64, list: Bytes, reply: Reply<IoctlOut>) {
         let answer = self.vfs.announce((ctx, callers::announcer(ctx)), node, fh, list);
-        send_as(self.by(ctx, node, answer), reply, |()| Ok(IoctlOut));
+        send_as(self.by(ctx, node, answer), reply, |()| Ok(IoctlOut::default()));
+    }
+
+    fn ask(&self, node: u64, question: Bytes, reply: Reply<IoctlOut>) {
+        self.desk.answer(Some((self.vfs.clone(), node)), &question, reply);
     }
 
     fn statfs(&self, ctx: &Caller, node: u64, reply: Reply<StatfsOut>) {

@@ -540,10 +540,11 @@ impl fuser::Filesystem for Adapter {
         _out_size: u32,
         reply: fuser::ReplyIoctl,
     ) {
-        let list = (cmd & !IOCTL_SIZE_BITS == ANNOUNCE).then(|| Bytes::copy_from_slice(in_data));
-        self.run(req, FuseOp::Ioctl, ino, reply, move |fs, c, s| match list {
-            Some(list) => fs.announce(c, ino.0, fh.0, list, Reply::new(s)),
-            None => s.error(Errno::ENOTTY),
+        let data = Bytes::copy_from_slice(in_data);
+        self.run(req, FuseOp::Ioctl, ino, reply, move |fs, c, s| match cmd {
+            crate::questions::COMMAND => fs.ask(ino.0, data, Reply::new(s)),
+            _ if cmd & !IOCTL_SIZE_BITS == ANNOUNCE => fs.announce(c, ino.0, fh.0, data, Reply::new(s)),
+            _ => s.error(Errno::ENOTTY),
         });
     }
 

@@ -132,13 +132,6 @@ pub(super) fn lseek(out: &mut impl Sink, l: LseekOut) {
     out.u64(l.0);
 }
 
-/// Encodes `fuse_ioctl_out` with the result 0.
-pub(super) fn ioctl(out: &mut impl Sink) {
-    for _ in 0..4 {
-        out.u32(0);
-    }
-}
-
 /// Encodes `fuse_lk_out`.
 pub(super) fn lock(out: &mut impl Sink, l: &LockOut) {
     out.u64(l.start);

@@ -49,7 +49,6 @@ pub struct InitRecord {
     pub max_background: u16,
     /// The mount's device number `(major, minor)`, by which the next process identifies the mount.
     /// It is `None` until the mount exists.
-    #[serde(default)]
     pub device: Option<(u32, u32)>,
 }
 

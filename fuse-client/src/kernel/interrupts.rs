@@ -17,9 +17,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use efc_common::sharded::Sharded;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
@@ -100,10 +102,9 @@ enum Reference {
     Directory { node: u64, fh: u64 },
 }
 
-/// The kernel bounds all of these collections, because their entries belong to waiting threads.
+/// What killed threads have left behind.
 #[derive(Default)]
 struct State {
-    waiting: HashMap<u64, Waiting, foldhash::fast::FixedState>,
     abandoned: Vec<(u64, Access)>,
     held: VecDeque<Held>,
     unclaimed: Vec<Reference>,
@@ -117,10 +118,15 @@ impl State {
     }
 }
 
-/// The unanswered requests of a connection.
+/// The unanswered requests of a connection. The kernel bounds all collections, because their
+/// entries belong to waiting threads.
 #[derive(Default)]
 pub(super) struct Interrupts {
+    /// Never lock `state` while holding a part of this.
+    waiting: Sharded<HashMap<u64, Waiting, foldhash::fast::FixedState>>,
     state: Mutex<State>,
+    /// Whether `state` may have abandoned requests or killed threads. If not, no request locks it.
+    has_killed: AtomicBool,
     work: Condvar,
 }
 
@@ -138,16 +144,18 @@ impl Interrupts {
     ) {
         let since = Instant::now();
         let new_name = new_name.map(|(parent, name)| Notification::ExpireEntry { parent, name });
-        let mut state = self.state.lock();
+        let mut state = self.has_killed.load(SeqCst).then(|| self.state.lock());
         if unique != 0 {
             let waiting = Waiting { access, thread, new_name, since, is_interrupted: false, cancel: None };
-            state.waiting.insert(unique, waiting);
+            self.waiting.lock(unique).insert(unique, waiting);
         }
-        if state.killed.contains_key(&thread) {
-            self.work.notify_one();
-        }
-        if state.must_hold(access) {
-            return state.held.push_back(Held { unique, access, start: Box::new(start) });
+        if let Some(state) = &mut state {
+            if state.killed.contains_key(&thread) {
+                self.work.notify_one();
+            }
+            if state.must_hold(access) {
+                return state.held.push_back(Held { unique, access, start: Box::new(start) });
+            }
         }
         drop(state);
         contain_panic(access.op, || start(Some(fs)));
@@ -155,7 +163,7 @@ impl Interrupts {
 
     /// Handles INTERRUPT.
     pub(super) fn interrupt(&self, unique: u64) {
-        if let Some(request) = self.state.lock().waiting.get_mut(&unique) {
+        if let Some(request) = self.waiting.lock(unique).get_mut(&unique) {
             request.is_interrupted = true;
             if let Some((cancel, true)) = &request.cancel {
                 cancel.notify_one();
@@ -167,7 +175,7 @@ impl Interrupts {
     /// `by_any_signal`, when it is interrupted.
     pub(super) fn cancellation(&self, unique: u64, by_any_signal: bool) -> Arc<Notify> {
         let cancel = Arc::new(Notify::new());
-        match self.state.lock().waiting.get_mut(&unique) {
+        match self.waiting.lock(unique).get_mut(&unique) {
             Some(request) if !(by_any_signal && request.is_interrupted) => {
                 request.cancel = Some((cancel.clone(), by_any_signal));
             }
@@ -179,8 +187,10 @@ impl Interrupts {
     /// Records that a request has finished with the reply `payload`. Returns `false` if it was
     /// abandoned, so that the reply must not be sent.
     pub(super) fn finish(&self, unique: u64, payload: &[u8]) -> bool {
+        if self.waiting.lock(unique).remove(&unique).is_some() {
+            return true;
+        }
         let mut state = self.state.lock();
-        state.waiting.remove(&unique);
         let Some(at) = state.abandoned.iter().position(|(abandoned, _)| *abandoned == unique) else { return true };
         let (_, access) = state.abandoned.swap_remove(at);
         state.unclaimed.extend(references(access, payload));
@@ -213,13 +223,16 @@ impl Interrupts {
 
     /// Returns whether a request was abandoned.
     fn abandon_killed(&self, conn: &Conn, notifier: &Notifier) -> bool {
-        let suspects: Vec<(u64, u32)> = {
-            let mut state = self.state.lock();
-            state.killed.retain(|_, at| at.elapsed() < GRACE);
+        let mut suspects = Vec::new();
+        let mut state = self.state.lock();
+        state.killed.retain(|_, at| at.elapsed() < GRACE);
+        self.has_killed.store(!state.killed.is_empty() || !state.abandoned.is_empty(), SeqCst);
+        for waiting in self.waiting.each() {
             let is_due = |w: &Waiting| w.since.elapsed() >= GRACE || state.killed.contains_key(&w.thread);
-            let due = state.waiting.iter().filter(|(_, w)| w.is_suspect() && is_due(w));
-            due.map(|(unique, w)| (*unique, w.thread)).collect()
-        };
+            let due = waiting.iter().filter(|(_, w)| w.is_suspect() && is_due(w));
+            suspects.extend(due.map(|(unique, w)| (*unique, w.thread)));
+        }
+        drop(state);
         let killed = suspects.into_iter().filter(|(_, thread)| conn.is_killed(*thread));
         killed.filter(|(unique, _)| self.abandon(conn, notifier, *unique)).count() > 0
     }
@@ -227,7 +240,8 @@ impl Interrupts {
     /// Returns `false` if the request has finished in the meantime.
     fn abandon(&self, conn: &Conn, notifier: &Notifier, unique: u64) -> bool {
         let mut state = self.state.lock();
-        let Some(request) = state.waiting.remove(&unique) else { return false };
+        let Some(request) = self.waiting.lock(unique).remove(&unique) else { return false };
+        self.has_killed.store(true, SeqCst);
         state.killed.insert(request.thread, Instant::now());
         // A request that has not started need not run, except that FLUSH releases locks.
         let unstarted = state.held.iter().position(|h| h.unique == unique && h.access.op != FuseOp::Flush);

@@ -148,6 +148,11 @@ pub trait FileSystem: Send + Sync + 'static {
         reply.error(Errno::ENOTTY);
     }
 
+    /// Answers a [`crate::questions::Question`] about an open file or directory.
+    fn ask(&self, node: u64, question: Bytes, reply: Reply<IoctlOut>) {
+        reply.error(Errno::ENOTTY);
+    }
+
     /// Flushes a directory to stable storage. SYNCFS arrives as a flush of the root with the handle
     /// 0. The kernel treats ENOSYS as success.
     fn fsyncdir(&self, ctx: &Caller, node: u64, fh: u64, datasync: bool, reply: Reply<()>) {

@@ -282,9 +282,16 @@ fixed_answers! {
     CreateOut => |out, v, space| encode::create(out, &v, space);
     StatfsOut => |out, v, _| encode::statfs(out, &v);
     LseekOut => |out, v, _| encode::lseek(out, v);
-    IoctlOut => |out, _v, _| encode::ioctl(out);
     LockOut => |out, v, _| encode::lock(out, &v);
     WriteOut => |out, v, _| encode::write(out, v);
+}
+
+#[allow(private_interfaces)]
+impl ReplyPayload for IoctlOut {
+    fn send(self, mut slot: PendingRequest) {
+        // All fields of `fuse_ioctl_out` are 0.
+        slot.send(None, &[IoSlice::new(&[0; 16]), IoSlice::new(&self.0)]);
+    }
 }
 
 #[allow(private_interfaces)]

@@ -40,7 +40,7 @@ const NOTIFY_QUEUE: usize = 1024;
 /// The settings of a FUSE session.
 #[derive(Debug, Clone)]
 pub struct SessionConfig {
-    /// The number of threads that read requests. A few are enough, because they only dispatch work.
+    /// The number of threads that read requests. They also answer those that need no wait.
     pub threads: usize,
     /// If set, the mount's read-ahead is raised to this many KiB through `/sys/class/bdi` after
     /// mounting. It is never lowered.
@@ -75,7 +75,7 @@ pub struct SessionConfig {
 impl Default for SessionConfig {
     fn default() -> Self {
         SessionConfig {
-            threads: std::thread::available_parallelism().map_or(4, usize::from).clamp(2, 16),
+            threads: efc_source::options::default_threads(),
             // The kernel takes any read that is larger than this for the start of a stream, and
             // triples it. It must therefore exceed an unaligned read of `st_blksize`.
             bdi_read_ahead_kb: Some(2048),

@@ -15,6 +15,7 @@ use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// The capacity of a pipe, which is the default of `fs.pipe-max-size`.
@@ -22,9 +23,9 @@ const PIPE_BYTES: usize = 1 << 20;
 /// The bytes at the start of a large reply that pass through the socket.
 const HEAD_BYTES: usize = 16 << 10;
 
-/// The most empty pipes to keep. All processes of a user share an allowance of 64 pipes of this
-/// size (`fs.pipe-user-pages-soft`).
-const IDLE_MAX: usize = 8;
+/// The most empty pipes to keep. Each core may need one, but all processes of a user share an
+/// allowance of 64 pipes of this size (`fs.pipe-user-pages-soft`).
+static IDLE_MAX: LazyLock<usize> = LazyLock::new(|| efc_common::host::cores().clamp(8, 32));
 const IDLE_LIFETIME: Duration = Duration::from_millis(500);
 
 /// Empty pipes, kept for later replies.
@@ -106,7 +107,7 @@ impl PipedReply {
         // The device never accepts a partial message, so the byte count can be ignored.
         splice(&self.pipe.output, None, device, None, HEADER_BYTES + self.bytes, SpliceFlags::empty())?;
         let mut idle = IDLE.lock();
-        if idle.len() < IDLE_MAX {
+        if idle.len() < *IDLE_MAX {
             idle.push(self.pipe);
         }
         Ok(())

@@ -116,9 +116,9 @@ pub struct StatfsOut {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LseekOut(pub u64);
 
-/// The reply to an IOCTL that returns 0 and no data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct IoctlOut;
+/// The reply to an IOCTL that returns 0, with the data for its caller.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct IoctlOut(pub Vec<u8>);
 
 /// The reply to WRITE and COPY_FILE_RANGE: the number of bytes written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

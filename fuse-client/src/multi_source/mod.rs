@@ -108,8 +108,12 @@ struct SourceRecord {
 }
 
 impl SourceRecord {
-    /// Returns whether this is the record of `spec`. A record does not name a `passwd_file`.
-    fn is(&self, spec: &SourceSpec) -> bool {
+    /// Returns whether this is the record of a source. A record does not name a `passwd_file`, and
+    /// knows of no change to a dataset.
+    fn is(&self, ResolvedSource { spec, cache, .. }: &ResolvedSource) -> bool {
+        if cache.dataset != 0 {
+            return self.spec.is_same_but_for_access(spec);
+        }
         let secret = if let SecretRef::Passwd(_) = spec.secret { &spec.secret } else { &self.spec.secret };
         *spec == SourceSpec { secret: secret.clone(), ..self.spec.clone() }
     }
@@ -138,7 +142,7 @@ impl LayoutRecord {
     }
 
     fn matches(&self, space: u16, submount: &Submount) -> bool {
-        self.sources.get(&space).is_some_and(|s| s.is(&submount.mounted.spec) && s.read_only == submount.read_only)
+        self.sources.get(&space).is_some_and(|s| s.is(&submount.mounted) && s.read_only == submount.read_only)
     }
 }
 
@@ -224,7 +228,7 @@ impl MultiSourceFs {
             let saved = of.remove(space).unwrap_or_default();
             // The record has no access keys or cache policy, so take them from the current
             // configuration.
-            let known = submounts.iter().map(|p| &p.mounted).find(|m| recorded.is(&m.spec)).cloned();
+            let known = submounts.iter().map(|p| &p.mounted).find(|m| recorded.is(m)).cloned();
             let mounted = known.unwrap_or_else(|| ResolvedSource::new(recorded.spec.clone(), None));
             let path = recorded.path.clone().unwrap_or_default();
             async move {

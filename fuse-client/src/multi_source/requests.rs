@@ -231,6 +231,13 @@ impl FileSystem for MultiSourceFs {
         self.route(node, Errno::ENOTTY, reply, |fs, node, reply| fs.announce(ctx, node, fh, list, reply));
     }
 
+    fn ask(&self, node: u64, question: Bytes, reply: Reply<IoctlOut>) {
+        match is_virtual(node) {
+            true => self.mount.desk.answer(None, &question, reply),
+            false => self.route(node, Errno::ESTALE, reply, |fs, node, reply| fs.ask(node, question, reply)),
+        }
+    }
+
     fn statfs(&self, ctx: &Caller, node: u64, reply: Reply<StatfsOut>) {
         if !is_virtual(node) {
             return self.route(node, Errno::ESTALE, reply, |fs, node, reply| fs.statfs(ctx, node, reply));

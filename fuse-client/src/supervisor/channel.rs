@@ -48,6 +48,9 @@ const PAUSES_MAX: usize = 1000;
 const EVENT_TEXT_MAX: usize = 300;
 
 /// Names a piece of state that a supervisor keeps for the next mount process.
+///
+/// A supervisor outlives the upgrade of its mount, and refuses an item that it cannot parse. The
+/// serialized names must therefore stay those of the previous release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Item {

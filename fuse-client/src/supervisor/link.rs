@@ -46,6 +46,8 @@ pub(crate) enum MountFile {
     SyncSocket = 0,
     /// The file of [`crate::kernel::Session::request_log`].
     RequestLog = 1,
+    /// See [`efc_common::log::share_tail`].
+    LogTail = 2,
 }
 
 impl MountFile {

@@ -47,8 +47,7 @@ pub(super) const GIST: &str = "X_EFC_GIST";
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 
 /// The supervisor's own state, which it saves with the manager.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SupervisorState {
     /// The program that serves the mount. `None` means the program that the manager starts.
     pub(super) program: Option<String>,

@@ -66,7 +66,6 @@ pub struct MountRequest {
     args: Vec<String>,
     env: Vec<(String, String)>,
     /// The combined memory limit of the mount's processes in bytes.
-    #[serde(default)]
     memory_limit: Option<u64>,
 }
 

@@ -66,6 +66,7 @@ pub(crate) fn describe(miss: Miss) -> String {
         Miss::First => "first read".into(),
         Miss::Prefetched => "first read, prefetched".into(),
         Miss::Evicted => "cached before, but not kept".into(),
+        Miss::Removed => "evicted by a command".into(),
         Miss::OwnerDown(worker) => format!("worker {worker} is down"),
         Miss::Failed(kind) => format!("failed ({})", kind.name()),
         Miss::Bypassed => "no worker could serve it".into(),
@@ -90,7 +91,8 @@ pub(crate) fn diagnose(
     let (cause, text, cure) = match failing(fetches, stalled_for) {
         Some(finding) => finding,
         None if misses_matter => {
-            worker_down(&misses).or_else(|| cache_too_small(&misses)).unwrap_or_else(|| first_reads(&misses))
+            let known = worker_down(&misses).or_else(|| removed(&misses)).or_else(|| cache_too_small(&misses));
+            known.unwrap_or_else(|| first_reads(&misses))
         }
         None => slow_hits(fetches)?,
     };
@@ -165,6 +167,12 @@ fn worker_down(misses: &[(&FetchTrace, Miss)]) -> Option<Finding> {
     ))
 }
 
+fn removed(misses: &[(&FetchTrace, Miss)]) -> Option<Finding> {
+    let removed = misses.iter().filter(|(_, miss)| *miss == Miss::Removed).count();
+    let text = "The data was evicted with `efc cache evict`, so it comes from the origin again.";
+    (2 * removed > misses.len()).then(|| ("evicted", text.into(), "Run `efc warmup` to load the rest sooner."))
+}
+
 fn cache_too_small(misses: &[(&FetchTrace, Miss)]) -> Option<Finding> {
     let evicted = misses.iter().filter(|(_, miss)| *miss == Miss::Evicted).count();
     let percent = 100 * evicted / misses.len();
@@ -178,8 +186,7 @@ fn first_reads(misses: &[(&FetchTrace, Miss)]) -> Finding {
     let latency = median(misses.iter().map(|(f, _)| *f));
     let shown = show_micros(latency.as_micros() as u64);
     if latency >= SLOW {
-        let cure =
-            "Run `efc warmup` before the job starts. Check the origin with `efc doctor`, and the mount's rate limits.";
+        let cure = "Run `efc warmup` before the job starts. Check the origin with `efc doctor`.";
         return ("slow-origin", format!("The origin is slow: it takes {shown} to answer a read."), cure);
     }
     let text = format!("The data is being read for the first time, and the origin answers in {shown}.");

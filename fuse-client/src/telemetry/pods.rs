@@ -22,7 +22,6 @@ pub struct PodNote {
     /// The labels that the dashboard shows for this pod.
     pub labels: PodLabels,
     /// Whether the mount has the option `writeback`.
-    #[serde(default)]
     pub writes_back: bool,
 }
 

@@ -35,45 +35,6 @@ metadata:
   labels:
     {{- include "efc.labels" $part | nindent 4 }}
 spec:
-  groups:
-    - name: efc
-      rules:
-        - alert: EfcNoLeader
-          expr: absent(efc_master_is_leader{job="{{ .Release.Namespace }}/{{ include "efc.name" $part }}"} == 1)
-          for: 2m
-          labels: {severity: critical}
-          annotations:
-            summary: The EFC masters have no leader, so read-write volumes wait.
-            description: >-
-              Start a majority of the masters. If a majority has lost its disks for good, run
-              `efc masters rebuild` in the pod of the survivor.
-        - alert: EfcLateUploads
-          expr: efc_master_alerts{cause="late-uploads"} > 0
-          for: 5m
-          labels: {severity: warning}
-          annotations:
-            summary: An EFC mount cannot upload its changes in time.
-            description: >-
-              Keep the mount's node running, because it may have the only copy. The dashboard's Mounts page
-              names the mount, and `efc dirty` lists its files.
-        - alert: EfcCertificateEnds
-          expr: efc_master_alerts{cause="certificate-ends"} > 0
-          for: 1h
-          labels: {severity: warning}
-          annotations:
-            summary: A certificate of EFC expires within three weeks.
-            description: Renew it, or nothing can mount or restart. The dashboard names its holder.
-        - alert: EfcCallsHang
-          expr: max by (namespace, pod, node) (efc_workload_stall_seconds_max) > 120
-          for: 2m
-          labels: {severity: warning}
-          annotations:
-            summary: A program has been waiting for EFC for minutes.
-            description: Run `efc why` on its mount, or open the dashboard's Why? page.
-        - alert: EfcCallsFail
-          expr: efc_master_alerts{cause="errors"} > 0
-          labels: {severity: warning}
-          annotations:
-            summary: Programs have got errors from EFC.
-            description: Run `efc top --sort errors` to find them, and `efc logs` on their mounts.
+  {{- $job := printf "%s/%s" .Release.Namespace (include "efc.name" $part) }}
+  {{- .Files.Get "alerts.yaml" | replace "efc_master_is_leader" (printf "efc_master_is_leader{job=%q}" $job) | nindent 2 }}
 {{- end }}

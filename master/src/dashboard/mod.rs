@@ -104,7 +104,7 @@ impl Dashboard {
     }
 
     /// Runs a blocking history query, after waiting for earlier queries to finish.
-    async fn blocking<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub(crate) async fn blocking<T>(&self, work: impl FnOnce() -> T) -> T {
         let _turn = self.turn.acquire().await;
         tokio::task::block_in_place(work)
     }
@@ -147,7 +147,7 @@ impl Dashboard {
             "/" => self.blocking(|| pages::overview::page(self, visit)).await,
             "/workloads" => self.blocking(|| pages::workloads::page(self, visit)).await,
             "/mounts" => pages::mounts::page(self, visit).await,
-            "/datasets" => self.blocking(|| pages::datasets::page(self, visit)).await,
+            "/datasets" => pages::datasets::page(self, visit).await,
             "/nodes" => Ok(pages::nodes::page(self, visit)),
             "/why" => pages::why::page(self, visit).await,
             "/events" => self.blocking(|| pages::events::page(self, visit)).await,
@@ -182,12 +182,13 @@ impl Dashboard {
 }
 
 /// The HTTP status for each kind of error. All others get 503.
-pub const STATUSES: [(Kind, u32); 5] = [
+pub const STATUSES: [(Kind, u32); 6] = [
     (Kind::Invalid, 400),
     (Kind::PermissionDenied, 403),
     (Kind::NotFound, 404),
     (Kind::Busy, 409),
     (Kind::AlreadyExists, 409),
+    (Kind::Stale, 409),
 ];
 
 fn status_of(e: &Error) -> u32 {

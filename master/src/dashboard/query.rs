@@ -75,6 +75,18 @@ impl Visit {
         self.fields.get(name).map_or("", |value| value.trim())
     }
 
+    /// Returns the new value of a form's field, unless it is still the one that the page showed.
+    /// Somebody else may have changed the setting since.
+    pub(super) fn edited(&self, name: &str) -> Option<&str> {
+        Some(self.field(name)).filter(|value| *value != self.field(&format!("was_{name}")))
+    }
+
+    /// Returns whether any of `texts` contains what the visitor has searched for, in any case.
+    pub(super) fn finds(&self, texts: &[&str]) -> bool {
+        let wanted = self.field("q").to_lowercase();
+        texts.iter().any(|text| text.to_lowercase().contains(&wanted))
+    }
+
     pub(super) fn wants_json(&self) -> bool {
         self.field("format") == "json"
     }

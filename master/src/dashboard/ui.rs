@@ -4,7 +4,7 @@
 //! The content security policy forbids inline styles and scripts. Bars are therefore drawn in SVG,
 //! and `assets/script.js` attaches behaviour to `data-` attributes.
 
-use super::query::{PERIODS, Period, ROWS_SHOWN, Visit};
+use super::query::{PERIODS, Period, ROWS_SHOWN, Visit, link};
 use super::web::{ASSETS, LOGIN_PATH};
 use super::{ACTION_PATH, PAGES, actions};
 use crate::telemetry::frames::{Point, SECOND_US};
@@ -55,12 +55,13 @@ pub(super) fn layout(visit: &Visit, main: &Html) -> Html {
 }
 
 fn header(visit: &Visit) -> Html {
+    let period = ["period", "until"].map(|name| (name, visit.field(name)));
     html! {
         header {
             a.brand href="/" { img src="/assets/icon.svg" alt="" width="24" height="24"; "EFC" }
             nav aria-label="Pages" {
                 @for (path, title) in PAGES {
-                    a href=(path) aria-current=[(path == visit.path).then_some("page")] { (title) }
+                    a href=(link(path, period)) aria-current=[(path == visit.path).then_some("page")] { (title) }
                 }
             }
             div.tools {
@@ -113,15 +114,34 @@ pub(super) fn command(text: &str) -> Html {
 /// Renders a form that posts an action, next to the equivalent shell command `same_as`. The browser
 /// replaces each `{NAME}` in the command with the value of that field.
 pub(super) fn action(visit: &Visit, name: &str, id: &str, button: &str, fields: Html, same_as: &str) -> Html {
-    let is_drastic = matches!(name, "delete" | "drain" | "upgrade");
+    let is_drastic = matches!(name, "delete" | "drain" | "forget" | "unpin" | "upgrade");
+    let effect = if name == "forget" { "This also revokes the worker's certificate. " } else { "" };
     html! {
         form.fields id={ (name) "-" (id) } method="post" action=(ACTION_PATH)
-            data-confirm=[is_drastic.then(|| format!("{button}? This is the same as:\n{same_as}"))] {
+            data-confirm=[is_drastic.then(|| format!("{button}? {effect}This is the same as:\n{same_as}"))] {
             input type="hidden" name="do" value=(name);
             input type="hidden" name="id" value=(id);
             (fields)
             button.primary[!is_drastic] disabled[!visit.operator] { (button) }
             (command(same_as))
+        }
+    }
+}
+
+/// Renders a field that edits a setting. See [`Visit::edited`]. `flag` precedes its value in the
+/// shell command, where an emptied field stands for 0.
+pub(super) fn setting(title: &str, name: &str, value: &str, flag: &str, if_empty: &str) -> Html {
+    html! {
+        label { (title) input name=(name) value=(value) placeholder=(if_empty) data-flag=(flag) data-was=(value); }
+        input type="hidden" name={ "was_" (name) } value=(value);
+    }
+}
+
+/// Renders the fields for the rate limits. `value` returns the current one of each option.
+pub(super) fn limits<'a>(prefix: &str, value: impl Fn(&str) -> Option<&'a str>) -> Html {
+    html! {
+        @for (title, name) in [("Bytes/s", "bandwidth"), ("Requests/s", "request_rate")] {
+            (setting(title, name, value(name).filter(|rate| *rate != "0").unwrap_or(""), &format!("{prefix}{name}="), "no limit"))
         }
     }
 }

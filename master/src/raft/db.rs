@@ -23,8 +23,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The family for unreplicated data. It reuses `default`, which every database has. Adding a family
-/// would lock out older EFC versions, because a database must be opened with all its families.
+/// The family for unreplicated data. It reuses `default`, which every database has.
 pub(super) const LOCAL_FAMILY: &str = "default";
 /// The database's name in the data directory.
 pub(super) const DIRECTORY: &str = "raft";

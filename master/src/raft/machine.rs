@@ -43,6 +43,8 @@ struct MachineState {
     stored: Mutex<Option<LogId>>,
     /// The epoch of the workers' hash ring. A change wakes the long polls for the ring.
     epoch: watch::Sender<u64>,
+    /// See [`State::dataset_changes`]. A change wakes the long polls for datasets.
+    dataset_changes: watch::Sender<u64>,
     /// Reports the starts and ends of sessions to the lease server, in log order. Changes are sent
     /// while `applied` is locked.
     session_changes: broadcast::Sender<SessionChange>,
@@ -87,11 +89,14 @@ impl Machine {
             }
         };
         let (epoch, _) = watch::channel(applied.state.epoch().0);
+        let dataset_changes = watch::Sender::new(applied.state.dataset_changes());
         let stored = Mutex::new(applied.last);
         let (session_changes, _) = broadcast::channel(SESSION_CHANGES_QUEUE);
         trust.revoke(applied.state.certificates().revocations());
         let applied = RwLock::new(applied);
-        Ok(Machine { shared: Arc::new(MachineState { db, applied, stored, epoch, session_changes, trust }) })
+        Ok(Machine {
+            shared: Arc::new(MachineState { db, applied, stored, epoch, dataset_changes, session_changes, trust }),
+        })
     }
 
     /// Calls `f` with the applied state. `f` must be quick, because no entry can be applied while
@@ -103,6 +108,11 @@ impl Machine {
     /// Subscribes to the ring epoch.
     pub(crate) fn epochs(&self) -> watch::Receiver<u64> {
         self.shared.epoch.subscribe()
+    }
+
+    /// Subscribes to the changes of datasets.
+    pub(crate) fn dataset_changes(&self) -> watch::Receiver<u64> {
+        self.shared.dataset_changes.subscribe()
     }
 
     /// Like `read`, but also returns a receiver for all session changes after the state that `f`
@@ -134,7 +144,7 @@ impl Machine {
         }
     }
 
-    /// Passes the applied revocations and ring epoch on to those who follow them.
+    /// Passes the applied revocations, ring epoch and datasets on to those who follow them.
     fn publish(&self) {
         let trust = &self.shared.trust;
         let epoch = self.read(|state| {
@@ -144,6 +154,8 @@ impl Machine {
             state.epoch().0
         });
         self.shared.epoch.send_if_modified(|e| std::mem::replace(e, epoch) != epoch);
+        let changes = self.read(State::dataset_changes);
+        self.shared.dataset_changes.send_if_modified(|known| std::mem::replace(known, changes) != changes);
     }
 
     async fn store_snapshot(&self, meta: &SnapshotMeta, state: &[u8]) -> Result<()> {

@@ -9,6 +9,7 @@
 
 use super::chunks;
 use super::types::{Peer, Snapshot, TypeConfig, Vote};
+use crate::rules::UNKNOWN_CALL;
 use crate::state::{decode, encode};
 use bytes::Bytes;
 use efc_client::channel::to_master;
@@ -141,7 +142,16 @@ impl Network {
 enum RaftMethod {
     Append,
     Vote,
+    PreVote,
     Snapshot,
+}
+
+fn rpc_error(e: Error) -> RPCError<TypeConfig> {
+    match e.kind() {
+        // openraft backs off after `Unreachable`, but retries other errors immediately.
+        Kind::Unavailable | Kind::Stale | Kind::Invalid => RPCError::Unreachable(Unreachable::new(&e)),
+        _ => RPCError::Network(NetworkError::new(&e)),
+    }
 }
 
 impl Link {
@@ -152,6 +162,7 @@ impl Link {
         let reply: std::result::Result<Response<RaftMessage>, Status> = match call {
             RaftMethod::Append => client.append(request).await,
             RaftMethod::Vote => client.vote(request).await,
+            RaftMethod::PreVote => client.pre_vote(request).await,
             RaftMethod::Snapshot => client.snapshot(request).await,
         };
         let answer = reply.map(|r| r.into_inner().payload).map_err(|s| from_status(&s));
@@ -168,16 +179,10 @@ impl Link {
         body: &Q,
         data: Bytes,
         option: &RPCOption,
-    ) -> RpcResult<A> {
-        let network = |e: Error| RPCError::Network(NetworkError::new(&e));
-        let payload = encode(body).map_err(network)?.into();
+    ) -> Result<A> {
+        let payload = encode(body)?.into();
         let message = RaftMessage { payload, to_node: self.target, to_store: self.peer.store, data };
-        let answer = self.send(call, message, option.hard_ttl()).await.map_err(|e| match e.kind() {
-            // openraft backs off after `Unreachable`, but retries other errors immediately.
-            Kind::Unavailable | Kind::Stale | Kind::Invalid => RPCError::Unreachable(Unreachable::new(&e)),
-            _ => network(e),
-        })?;
-        decode(&answer).map_err(network)
+        decode(&self.send(call, message, option.hard_ttl()).await?)
     }
 
     async fn send_snapshot(
@@ -187,7 +192,9 @@ impl Link {
         option: &RPCOption,
     ) -> RpcResult<SnapshotResponse<TypeConfig>> {
         for (header, data) in chunks::split(vote, snapshot) {
-            if let Some(response) = self.exchange(RaftMethod::Snapshot, &header, data, option).await? {
+            if let Some(response) =
+                self.exchange(RaftMethod::Snapshot, &header, data, option).await.map_err(rpc_error)?
+            {
                 return Ok(response);
             }
         }
@@ -212,7 +219,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         option: RPCOption,
     ) -> RpcResult<AppendResult<TypeConfig>> {
         let answer: StreamAppendResult<TypeConfig> =
-            self.exchange(RaftMethod::Append, &rpc, Bytes::new(), &option).await?;
+            self.exchange(RaftMethod::Append, &rpc, Bytes::new(), &option).await.map_err(rpc_error)?;
         Ok(answer.map_err(Into::into))
     }
 
@@ -230,7 +237,22 @@ impl RaftNetworkV2<TypeConfig> for Link {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.exchange(RaftMethod::Vote, &rpc, Bytes::new(), &option).await
+        self.exchange(RaftMethod::Vote, &rpc, Bytes::new(), &option).await.map_err(rpc_error)
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        match self.exchange(RaftMethod::PreVote, &rpc, Bytes::new(), &option).await {
+            // A master that does not know the call leaves the decision to the vote itself. The
+            // group could otherwise elect nobody in the middle of an upgrade.
+            Err(e) if e.is(Kind::PermissionDenied) && e.to_string().contains(UNKNOWN_CALL) => {
+                Ok(VoteResponse::new(rpc.vote, None, true))
+            }
+            answer => answer.map_err(rpc_error),
+        }
     }
 
     fn backoff(&self) -> Option<Backoff> {

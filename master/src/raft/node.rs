@@ -77,7 +77,10 @@ pub(crate) struct RaftNode {
     /// The commit index of the first leader that contacted this process. Until this node has
     /// applied that entry, the stored leader and membership may be outdated. A data directory that
     /// the group has replaced would otherwise still take itself for a voter.
-    contact: watch::Sender<Option<u64>>,
+    ///
+    /// The time is that of the latest contact. A follower that loses its pre-votes keeps its term,
+    /// so openraft goes on naming a leader that has long been silent.
+    contact: watch::Sender<Option<(u64, std::time::Instant)>>,
     /// Allows only one membership change at a time.
     pub(super) changing: Semaphore,
 }
@@ -139,9 +142,9 @@ impl RaftNode {
     /// Records that a leader has contacted this node, and which log index it has committed.
     pub(super) fn note_contact(&self, committed: u64) {
         self.contact.send_if_modified(|contact| {
-            let is_first = contact.is_none();
-            contact.get_or_insert(committed);
-            is_first
+            let was_silent = contact.is_none_or(|(_, latest)| latest.elapsed() >= self.election);
+            *contact = Some((contact.map_or(committed, |(first, _)| first), std::time::Instant::now()));
+            was_silent
         });
     }
 
@@ -164,6 +167,11 @@ impl RaftNode {
     /// Subscribes to the epoch of the workers' hash ring.
     pub(crate) fn epochs(&self) -> watch::Receiver<u64> {
         self.machine.epochs()
+    }
+
+    /// Subscribes to the changes of datasets.
+    pub(crate) fn dataset_changes(&self) -> watch::Receiver<u64> {
+        self.machine.dataset_changes()
     }
 
     /// Returns whether this node has the group's member list, either because it created the group
@@ -229,7 +237,9 @@ impl RaftNode {
         let confirmed = voters == [self.id] || is_current && has_quorum;
         let leads = m.state == ServerState::Leader && confirmed;
         let applied = m.last_applied.map_or(0, |l| l.index);
-        let has_contact = is_current && self.contact.borrow().is_some_and(|committed| applied >= committed);
+        let is_led =
+            |(committed, latest): (u64, std::time::Instant)| applied >= committed && latest.elapsed() < self.election;
+        let has_contact = is_current && self.contact.borrow().is_some_and(is_led);
         // A leader that has lost its quorum does not report itself as the leader.
         let leader = m.current_leader.filter(|l| if *l == self.id { leads } else { has_contact });
         let addr = |id: u64, peer: &Peer| match id == self.id {
@@ -393,6 +403,8 @@ fn raft_config(tuning: &Tuning) -> Result<Config> {
         max_payload_entries: 256,
         // A former leader that campaigned as soon as it restarts would depose its successor.
         enable_leader_restore: Some(false),
+        // So would a follower that has been paused or cut off.
+        enable_pre_vote: Some(true),
         ..Config::default()
     };
     config

@@ -92,6 +92,13 @@ impl RaftRpc for RaftService {
         reply(self.node.raft.vote(rpc).await.map_err(stopped)?)
     }
 
+    async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
+        let m = request.into_inner();
+        self.check_recipient(&m)?;
+        let rpc: VoteRequest<TypeConfig> = decode(&m.payload).map_err(bad)?;
+        reply(self.node.raft.pre_vote(rpc).await.map_err(stopped)?)
+    }
+
     async fn snapshot(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let m = request.into_inner();
         self.check_recipient(&m)?;

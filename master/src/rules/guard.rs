@@ -124,7 +124,7 @@ async fn admit(telemetry: &Telemetry, request: Request<Body>) -> Result<Request<
         return Err(Error::new(Kind::PermissionDenied, "the caller's identity is unknown"));
     };
     let call = head.uri.path().strip_prefix("/efc.control.").unwrap_or_default();
-    let unknown = &Rule { call: "an unknown call", roles: &[], needs: None };
+    let unknown = &Rule { call: super::UNKNOWN_CALL, roles: &[], needs: None };
     let rule = RULES.iter().find(|rule| rule.call == call).unwrap_or(unknown);
     let is_joining = matches!(peer.standing, Standing::Token(_)) && TOKEN_MAY_CALL.contains(&call);
     if !peer.is_one_of(rule.roles) && !is_joining {

@@ -1,7 +1,7 @@
 //! Converts workers and datasets between their wire format and the replicated state, and validates
 //! client input.
 
-use crate::state::{Dataset, DatasetMount, Registration, WorkerRecord};
+use crate::state::{Dataset, DatasetMount, Registration};
 use efc_common::id::WorkerId;
 use efc_common::{Error, Kind, Result};
 use efc_proto::control;
@@ -63,30 +63,6 @@ pub(super) fn registration(w: control::WorkerInfo) -> Result<Registration> {
     })
 }
 
-/// Converts a worker to its wire format. The load and heartbeat age stay empty, because only the
-/// leader knows them.
-pub(super) fn worker_info(w: &WorkerRecord) -> control::WorkerInfo {
-    let state = match (w.gone, w.is_draining()) {
-        (true, _) => control::WorkerState::WorkerGone,
-        (false, true) => control::WorkerState::WorkerDraining,
-        (false, false) => control::WorkerState::WorkerLive,
-    };
-    control::WorkerInfo {
-        id: w.id.0.clone(),
-        incarnation: w.incarnation.0,
-        addr: w.addr.clone(),
-        unix: w.unix.clone(),
-        host: w.host.clone(),
-        zone: w.zone.clone(),
-        capacity_bytes: w.capacity_bytes,
-        metrics_addr: w.metrics_addr.clone(),
-        state: state.into(),
-        load: None,
-        silent_ms: 0,
-        avoided_by: 0,
-    }
-}
-
 /// Validates and converts a new dataset.
 pub(super) fn dataset(d: control::Dataset, created_ms: u64) -> Result<Dataset> {
     let cache = d.cache.unwrap_or_default();
@@ -99,6 +75,7 @@ pub(super) fn dataset(d: control::Dataset, created_ms: u64) -> Result<Dataset> {
         cache_ttl_seconds: cache.ttl_seconds,
         cache_pin: cache.pin,
         created_ms,
+        revision: 0,
     };
     crate::state::dataset::check(&d)?;
     Ok(d)
@@ -119,6 +96,7 @@ pub(super) fn dataset_wire(d: &Dataset) -> control::Dataset {
         created_ms: d.created_ms,
         id: d.id,
         mirror_status: None,
+        revision: d.revision,
     }
 }
 

@@ -8,8 +8,10 @@ mod callers;
 mod certificates;
 mod changes;
 mod convert;
+mod datasets;
 mod exports;
 mod leases;
+mod pins;
 mod pool;
 mod recovery;
 mod snapshots;
@@ -26,7 +28,7 @@ use crate::state::{Command, CommandOutcome, State};
 use crate::status::status_reply;
 use crate::telemetry::Telemetry;
 use callers::{author, caller, owner};
-use convert::{check_text, dataset, dataset_wire, registration, worker_id, worker_info};
+use convert::{check_text, dataset, registration, worker_id};
 use efc_common::id::{Incarnation, SessionId, WorkerId};
 use efc_common::limit::RateLimit;
 use efc_common::{Error, Kind, Result};
@@ -36,11 +38,9 @@ use efc_proto::lease::hint_from_wire;
 use efc_proto::status::to_status;
 use efc_proto::telemetry::{
     Ack, HistoryChanges, HistoryCursor, Job, MirrorRun, Order, OrderResult, PageReply, PageRequest, ReportReply,
-    ReportRequest, Reporter,
+    ReportRequest, Reporter, Target,
 };
-use efc_trust::at_rest::Secret;
 use efc_trust::authority::Authority;
-use std::collections::HashSet;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -78,7 +78,6 @@ impl MasterService {
     /// Creates the service, ready to be added to a gRPC server.
     pub(crate) fn service(
         dashboard: Arc<Dashboard>,
-        heartbeats: Arc<Heartbeats>,
         lease_server: Arc<LeaseServer>,
         grace: Grace,
         authority: Option<Arc<Authority>>,
@@ -86,6 +85,7 @@ impl MasterService {
     ) -> ClusterServer<Self> {
         let node = dashboard.telemetry.node.clone();
         let telemetry = dashboard.telemetry.clone();
+        let heartbeats = telemetry.heartbeats.clone();
         ClusterServer::new(MasterService {
             node,
             telemetry,
@@ -116,13 +116,6 @@ impl MasterService {
     async fn propose_worker(&self, author: &str, command: Command) -> Result<Incarnation> {
         match self.telemetry.propose(command, author).await? {
             CommandOutcome::Worker { incarnation, .. } => Ok(incarnation),
-            _ => Err(unexpected()),
-        }
-    }
-
-    async fn propose_dataset(&self, author: &str, command: Command) -> Result<Dataset> {
-        match self.telemetry.propose(command, author).await? {
-            CommandOutcome::Dataset(d) => Ok(dataset_wire(&d)),
             _ => Err(unexpected()),
         }
     }
@@ -177,17 +170,7 @@ impl MasterService {
 
     fn workers(&self) -> Result<ListWorkersReply> {
         self.node.require_leader()?;
-        let (mut workers, epoch) = self.node.read(|s| (s.workers().map(worker_info).collect::<Vec<_>>(), s.epoch().0));
-        let avoided = self.telemetry.avoided_workers();
-        for w in &mut workers {
-            w.avoided_by = avoided.get(&w.id).copied().unwrap_or(0);
-            if let Some((silent, load)) = self.heartbeats.of_worker(&WorkerId(w.id.clone()), Incarnation(w.incarnation))
-            {
-                w.silent_ms = silent.as_millis() as u64;
-                w.load = load;
-            }
-        }
-        Ok(ListWorkersReply { workers, epoch })
+        Ok(ListWorkersReply { workers: self.telemetry.workers(), epoch: self.node.read(State::epoch).0 })
     }
 
     /// Checks whether this master may serve a read, and returns whether its state is up to date.
@@ -203,53 +186,6 @@ impl MasterService {
             (false, None) if self.node.is_voter() && !self.node.is_disk_stuck() => Ok(false),
             (false, _) => Err(self.node.not_leader()),
         }
-    }
-
-    async fn find_dataset(&self, DatasetRef { name, id, with_mirror_status }: DatasetRef) -> Result<Dataset> {
-        let fresh = self.prepare_read().await?;
-        let find = |s: &State| match id == 0 {
-            true => s.datasets().get(&name).cloned(),
-            false => s.datasets().values().find(|d| d.id == id).cloned(),
-        };
-        match self.node.read(find) {
-            Some(d) if with_mirror_status => {
-                let mirror_status = tokio::task::block_in_place(|| self.telemetry.mirror_status(&d))?;
-                Ok(Dataset { mirror_status, ..dataset_wire(&d) })
-            }
-            Some(d) => Ok(dataset_wire(&d)),
-            None if fresh => Err(Error::new(Kind::NotFound, format!("dataset `{name}` does not exist"))),
-            None => Err(self.node.not_leader()),
-        }
-    }
-
-    async fn list(&self) -> Result<ListDatasetsReply> {
-        self.prepare_read().await?;
-        Ok(self.node.read(|s| ListDatasetsReply {
-            datasets: s.datasets().values().map(dataset_wire).collect(),
-            shares: s.shares().map(pool::share_wire).collect(),
-        }))
-    }
-
-    /// Returns the encryption secrets of all datasets. Missing secrets are created on demand, so a
-    /// cluster without encryption stores none.
-    async fn secrets(&self) -> Result<GetSecretsReply> {
-        self.node.linearizable().await?;
-        let missing = self.node.read(State::without_secret);
-        if !missing.is_empty() {
-            // Workers look up a secret by its own id, so no two secrets may have the same id.
-            let mut ids: HashSet<u32> = self.node.read(|s| s.secrets().values().map(Secret::id).collect());
-            let mut fresh = std::iter::repeat_with(Secret::random).filter(|secret| ids.insert(secret.id()));
-            let made = missing.into_iter().zip(&mut fresh).collect();
-            self.node.propose(Command::MakeSecrets(made)).await?;
-        }
-        let wire = |(dataset, secret): (&u64, &Secret)| DatasetSecret {
-            dataset: *dataset,
-            secret: secret.bytes().to_vec().into(),
-        };
-        Ok(self.node.read(|s| GetSecretsReply {
-            secrets: s.secrets().iter().map(wire).collect(),
-            datasets: s.dataset_changes(),
-        }))
     }
 
     async fn open(&self, owner: String, r: OpenSessionRequest) -> Result<OpenSessionReply> {
@@ -378,6 +314,44 @@ impl Cluster for MasterService {
 
     async fn get_dataset(&self, r: Request<DatasetRef>) -> RpcResult<Dataset> {
         respond(self.find_dataset(r.into_inner()).await)
+    }
+
+    async fn change_dataset(&self, r: Request<Dataset>) -> RpcResult<Dataset> {
+        respond(self.edit_dataset(&author(&r), r.into_inner()).await)
+    }
+
+    async fn watch_dataset(&self, r: Request<DatasetRevision>) -> RpcResult<Dataset> {
+        respond(self.await_revision(r.into_inner()).await)
+    }
+
+    async fn add_pin(&self, r: Request<Target>) -> RpcResult<Pin> {
+        let peer = caller(&r).map_err(|e| to_status(&e))?;
+        respond(self.pin(&peer, r.into_inner()).await)
+    }
+
+    async fn remove_pins(&self, r: Request<Target>) -> RpcResult<Pins> {
+        respond(self.unpin(&author(&r), r.into_inner()).await)
+    }
+
+    async fn list_pins(&self, _: Request<ListPinsRequest>) -> RpcResult<Pins> {
+        respond(self.node.require_leader().map(|()| Pins { pins: self.telemetry.pins() }))
+    }
+
+    async fn start_job(&self, r: Request<Job>) -> RpcResult<Job> {
+        let peer = caller(&r).map_err(|e| to_status(&e))?;
+        respond(self.warm_up(&peer, r.into_inner()).await)
+    }
+
+    async fn list_jobs(&self, _: Request<ListJobsRequest>) -> RpcResult<ListJobsReply> {
+        let jobs = self.node.require_leader().and_then(|()| tokio::task::block_in_place(|| self.telemetry.jobs()));
+        let listed = |job| Job { owner: String::new(), source_json: String::new(), ..job };
+        respond(jobs.map(|jobs| ListJobsReply { jobs: jobs.into_iter().map(listed).collect() }))
+    }
+
+    async fn list_alerts(&self, _: Request<ListAlertsRequest>) -> RpcResult<ListAlertsReply> {
+        self.node.require_leader().map_err(|e| to_status(&e))?;
+        let alerts = self.dashboard.blocking(|| self.telemetry.alerts()).await;
+        respond(alerts.map(|alerts| ListAlertsReply { alerts: alerts.into_iter().map(Into::into).collect() }))
     }
 
     async fn list_datasets(&self, _: Request<ListDatasetsRequest>) -> RpcResult<ListDatasetsReply> {
@@ -541,11 +515,15 @@ impl Cluster for MasterService {
     }
 
     async fn update_job(&self, r: Request<Job>) -> RpcResult<Job> {
-        respond(
-            self.node.require_leader().and_then(|()| {
-                self.telemetry.update_job(Job { author: author(&r), owner: owner(&r), ..r.into_inner() })
-            }),
-        )
+        // A job that a command runs by itself is nothing that the masters could start again.
+        let update = Job { author: author(&r), owner: owner(&r), starts: 0, ..r.into_inner() };
+        respond(match self.node.require_leader() {
+            Ok(()) if update.id == 0 && (update.is_automatic() || update.measure) => {
+                Err(Error::new(Kind::Invalid, "only the masters start such a job"))
+            }
+            Ok(()) => self.telemetry.update_job(update),
+            Err(e) => Err(e),
+        })
     }
 
     async fn page(&self, r: Request<PageRequest>) -> RpcResult<PageReply> {

@@ -1,8 +1,9 @@
 //! The calls about the pool of workers: its ring, its shares and its replicated writes.
 
 use super::MasterService;
-use super::convert::{worker_id, worker_info};
+use super::convert::worker_id;
 use crate::state::{self, Command, State, UploadOutcome, dataset::check_name};
+use crate::status::worker_info;
 use efc_common::id::{Incarnation, RingEpoch, SessionId};
 use efc_common::lease::DirKey;
 use efc_common::{Error, Kind, Result};

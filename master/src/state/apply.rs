@@ -25,9 +25,8 @@ impl State {
             Command::Found { cluster } => self.found(cluster),
             Command::RegisterWorker(r) => self.register(r),
             Command::DrainWorker { id, incarnation, draining } => self.drain(id, *incarnation, *draining),
-            Command::LeaveWorker { id, incarnation } | Command::ExpireWorker { id, incarnation } => {
-                self.leave(id, *incarnation)
-            }
+            Command::LeaveWorker { id, incarnation } => self.leave(id, *incarnation, false),
+            Command::ExpireWorker { id, incarnation } => self.leave(id, *incarnation, true),
             Command::ForgetWorker { id, at_us } => self.forget(id, *at_us),
             Command::CreateDataset(d) => self.create_dataset(d),
             Command::DeleteDataset { name } => self.delete_dataset(name),
@@ -73,6 +72,9 @@ impl State {
             Command::CreateSnapshot(snapshot) => self.create_snapshot(snapshot),
             Command::DeleteSnapshot { dataset, name } => self.delete_snapshot(dataset, name),
             Command::RecordMirrorRun(run) => self.record_mirror_run(run),
+            Command::ChangeDataset(d) => self.change_dataset(d),
+            Command::AddPin(pin) => self.add_pin(pin),
+            Command::RemovePins(place) => self.remove_pins(place),
             Command::Rebuilt => self.skip_lost_numbers(),
             Command::StartEpoch => {
                 self.leader_epoch += 1;
@@ -156,6 +158,7 @@ impl State {
             gone: false,
             draining,
             leaving: false,
+            has_expired: false,
         };
         self.put_worker(&r.id, Some(worker))
     }
@@ -185,11 +188,11 @@ impl State {
         }
     }
 
-    fn leave(&mut self, id: &WorkerId, incarnation: Incarnation) -> CommandOutcome {
+    fn leave(&mut self, id: &WorkerId, incarnation: Incarnation, has_expired: bool) -> CommandOutcome {
         match self.current_worker(id, incarnation) {
             Err(refused) => refused,
             Ok(w) => {
-                let outcome = self.put_worker(id, Some(WorkerRecord { gone: true, ..w }));
+                let outcome = self.put_worker(id, Some(WorkerRecord { gone: true, has_expired, ..w }));
                 self.prune_gone();
                 outcome
             }
@@ -228,12 +231,15 @@ impl State {
 
     fn create_dataset(&mut self, d: &Dataset) -> CommandOutcome {
         if let Some(old) = self.datasets.get(&d.name) {
-            let same = Dataset { id: old.id, created_ms: old.created_ms, ..d.clone() } == *old;
+            let same = Dataset { id: old.id, created_ms: old.created_ms, revision: old.revision, ..d.clone() } == *old;
             return match same {
                 true => CommandOutcome::Dataset(old.clone()),
                 false => CommandOutcome::refused(
                     RefusalKind::AlreadyExists,
-                    format!("dataset `{}` exists with other contents; delete it first", d.name),
+                    format!(
+                        "dataset `{}` exists with other contents; change it with `efc dataset set`, or delete it first",
+                        d.name
+                    ),
                 ),
             };
         }
@@ -247,6 +253,24 @@ impl State {
         let made = Dataset { id: self.last_dataset, ..d.clone() };
         self.datasets.insert(made.name.clone(), made.clone());
         CommandOutcome::Dataset(made)
+    }
+
+    fn change_dataset(&mut self, d: &Dataset) -> CommandOutcome {
+        let Some(old) = self.datasets.get_mut(&d.name).filter(|old| old.id == d.id) else {
+            return CommandOutcome::refused(RefusalKind::NotFound, format!("dataset `{}` does not exist", d.name));
+        };
+        let new = Dataset { created_ms: old.created_ms, revision: old.revision, ..d.clone() };
+        // That also covers a retry whose first attempt has succeeded.
+        if new == *old {
+            return CommandOutcome::Dataset(new);
+        }
+        if old.revision != d.revision {
+            let text = format!("somebody has changed dataset `{}` meanwhile; look at it, and try again", d.name);
+            return CommandOutcome::refused(RefusalKind::Stale, text);
+        }
+        *old = Dataset { revision: new.revision + 1, ..new };
+        self.edits += 1;
+        CommandOutcome::Dataset(old.clone())
     }
 
     fn delete_dataset(&mut self, name: &str) -> CommandOutcome {
@@ -263,6 +287,7 @@ impl State {
                 self.mirror_runs.remove(&d.id);
                 self.snapshots.remove(name);
                 self.leave_share(name);
+                self.remove_pins_if(|pin| pin.target.dataset == name);
                 CommandOutcome::Dataset(d)
             }
             None => CommandOutcome::refused(RefusalKind::NotFound, format!("dataset `{name}` does not exist")),

@@ -1,15 +1,16 @@
 //! What a backup holds, and how the state recovers after some of its history is lost.
 //!
-//! A backup holds what nobody can tell new masters again: datasets, snapshots, shares, volumes,
-//! revocations and spent join tokens. Workers and sessions register by themselves. The datasets'
-//! encryption secrets are left out, because they protect only caches, and deleting a dataset must
-//! destroy its secret.
+//! A backup holds what nobody can tell new masters again: datasets, snapshots, shares, pins,
+//! volumes, revocations and spent join tokens. Workers and sessions register by themselves. The
+//! datasets' encryption secrets are left out, because they protect only caches, and deleting a
+//! dataset must destroy its secret.
 //!
 //! Running mounts and workers may know ids that were handed out after the backup, or that never
 //! reached the survivor of a rebuild. Both kinds of recovery therefore leave a gap in the counters.
 
 use super::command::RefusalKind;
-use super::{CommandOutcome, Dataset, Share, SnapshotRecord, SpentToken, State, VolumeRecord};
+use super::{CommandOutcome, Dataset, PinRecord, Share, SnapshotRecord, SpentToken, State, VolumeRecord};
+use efc_common::policy::PinMark;
 use efc_common::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +32,7 @@ pub(crate) enum Item {
     SpentToken(SpentToken),
     Share(Share),
     Snapshot(SnapshotRecord),
+    Pin(PinRecord),
 }
 
 /// How far a restore has come.
@@ -71,6 +73,7 @@ pub(crate) fn from_part(part: &str) -> Result<Vec<Item>> {
         Item::Dataset(Dataset { id, .. }) | Item::Volume(VolumeRecord { id, .. }) => (1..ID_MAX).contains(id),
         Item::Revocation { at_us, .. } => *at_us < u64::MAX / 2,
         Item::SpentToken(token) => token.expires < u64::MAX / 2,
+        Item::Pin(pin) => (1..PinMark::DATASET_TAGS).contains(&pin.tag),
         Item::Share(_) | Item::Snapshot(_) => true,
     };
     if items.iter().all(is_valid) { Ok(items) } else { Err(unreadable()) }
@@ -89,6 +92,7 @@ impl State {
             .chain(self.datasets.values().cloned().map(Item::Dataset))
             .chain(self.snapshots.values().flatten().cloned().map(Item::Snapshot))
             .chain(self.shares().cloned().map(Item::Share))
+            .chain(self.path_pins().cloned().map(Item::Pin))
             .chain(self.volumes.values().map(|volume| Item::Volume(volume.without_reports())))
             .collect()
     }
@@ -133,6 +137,10 @@ impl State {
                 self.volumes.entry(volume.id).or_insert_with(|| volume.clone());
             }
             Item::Share(share) => _ = self.shares.insert(share.name.clone(), share.clone()),
+            Item::Pin(pin) => {
+                self.last_pin = self.last_pin.max(pin.tag);
+                self.pins.insert(pin.tag, pin.clone());
+            }
             Item::Snapshot(snapshot) => _ = self.create_snapshot(snapshot),
             Item::Revocation { role, name, at_us } => self.certificates.restore(role, name, *at_us),
             Item::SpentToken(token) if self.certificates.is_spent(&token.serial) => {}
@@ -168,6 +176,7 @@ mod tests {
             cache_ttl_seconds: 0,
             cache_pin: false,
             created_ms: 1,
+            revision: 0,
         };
         match state.apply(&Command::CreateDataset(dataset)) {
             CommandOutcome::Dataset(made) => made.id,

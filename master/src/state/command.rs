@@ -6,8 +6,8 @@
 
 use super::backup::{Item, Progress};
 use super::{
-    Dataset, Registration, ReplicaSet, Share, SnapshotRecord, SpentToken, UploadOutcome, VolumeRecord,
-    VolumeUsageReport,
+    Dataset, PinPlace, PinRecord, Registration, ReplicaSet, Share, SnapshotRecord, SpentToken, UploadOutcome,
+    VolumeRecord, VolumeUsageReport,
 };
 use efc_common::amount::{Amount, IoLimits};
 use efc_common::id::{Incarnation, RingEpoch, SessionId, WorkerId};
@@ -113,6 +113,12 @@ pub(crate) enum Command {
     DeleteSnapshot { dataset: String, name: String },
     /// Records a run of `efc sync --mirror`. The given `complete_ms` is ignored.
     RecordMirrorRun(MirrorRun),
+    /// Replaces the dataset that has the given name, id and revision.
+    ChangeDataset(Dataset),
+    /// Adds the pin of a path. The given `tag` is ignored.
+    AddPin(Box<PinRecord>),
+    /// Removes the pins of the paths at and below a place. The default place covers all.
+    RemovePins(PinPlace),
 }
 
 /// The result of applying a command.
@@ -124,6 +130,8 @@ pub(crate) enum CommandOutcome {
     Worker { incarnation: Incarnation, epoch: RingEpoch },
     /// The dataset that was created, found or removed.
     Dataset(Dataset),
+    /// The pins that were added, found or removed.
+    Pins(Vec<PinRecord>),
     /// The session that was opened.
     Session { session: SessionId, incarnation: Incarnation },
     /// The volume that was created, found, changed or removed.

@@ -1,9 +1,11 @@
 //! Validates datasets. Callers must do this before proposing a new dataset, because the state
 //! machine does not check it again.
 
-use super::Dataset;
+use super::{Dataset, DatasetMount};
+use efc_common::error::Context;
 use efc_common::policy::Consistency;
-use efc_common::source::SourceSpec;
+use efc_common::source::{RATES, SourceSpec};
+use efc_common::throttle::parse_rate;
 use efc_common::{Error, Kind, Result};
 use std::collections::BTreeSet;
 
@@ -46,6 +48,26 @@ pub(crate) fn check(d: &Dataset) -> Result<()> {
     Ok(())
 }
 
+/// Validates the next revision of a dataset. Its mounts must be able to follow without moving to
+/// other files.
+///
+/// # Errors
+/// [`Kind::Invalid`] if it has other sources than `old`, or like [`check`].
+pub(crate) fn check_change(old: &Dataset, new: &Dataset) -> Result<()> {
+    check(new)?;
+    let is_same = |(old, new): (&DatasetMount, &DatasetMount)| {
+        let specs = [old, new].map(|mount| SourceSpec::from_record(&mount.source_json));
+        old.path == new.path && matches!(specs, [Ok(old), Ok(new)] if old.is_same_but_for_access(&new))
+    };
+    if old.mounts.len() == new.mounts.len() && old.mounts.iter().zip(&new.mounts).all(is_same) {
+        return Ok(());
+    }
+    Err(invalid(format!(
+        "of a dataset's sources, only the credentials, {} can change; create another dataset for anything else",
+        RATES.join(" and ")
+    )))
+}
+
 /// Checks that `name` is a DNS label, so that it can also name a host, a PVC or a directory.
 pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
     let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
@@ -67,7 +89,8 @@ fn check_consistency(text: &str) -> Result<()> {
     text.parse::<Consistency>().map(drop)
 }
 
-fn check_path(path: &str) -> Result<()> {
+/// Checks that `path` is absolute, and has only one spelling.
+pub(crate) fn check_path(path: &str) -> Result<()> {
     let parts_good = |rest: &str| {
         rest.split('/').all(|p| !p.is_empty() && p != "." && p != ".." && p.len() <= 255 && !p.contains('\0'))
     };
@@ -75,24 +98,27 @@ fn check_path(path: &str) -> Result<()> {
     match good {
         true => Ok(()),
         false => Err(invalid(format!(
-            "mount path `{path}` must be `/` or absolute, without empty, `.` or `..` parts and without a trailing /"
+            "the path `{path}` must be `/` or absolute, without empty, `.` or `..` parts and without a trailing /"
         ))),
     }
 }
 
-fn check_source(json: &str) -> Result<()> {
+/// Checks the source of a dataset or a pin.
+pub(crate) fn check_source(json: &str) -> Result<()> {
     if json.len() > SOURCE_BYTES_MAX {
         return Err(invalid(format!("the source is {} bytes long; the limit is {SOURCE_BYTES_MAX}", json.len())));
     }
     let spec = SourceSpec::from_record(json)?;
     spec.prefetch_bytes()?;
+    for name in RATES {
+        spec.option(name).map(parse_rate).transpose().context(format!("option {name}"))?;
+    }
     spec.check_canonical()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::DatasetMount;
     use efc_common::source::SecretRef;
     use std::collections::BTreeMap;
 
@@ -116,6 +142,7 @@ mod tests {
             cache_ttl_seconds: 0,
             cache_pin: false,
             created_ms: 0,
+            revision: 0,
         }
     }
 

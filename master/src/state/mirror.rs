@@ -6,11 +6,6 @@ use efc_common::source::SourceSpec;
 use efc_proto::telemetry::MirrorRun;
 
 impl State {
-    /// Returns whether any run is recorded.
-    pub(crate) fn has_mirror_runs(&self) -> bool {
-        !self.mirror_runs.is_empty()
-    }
-
     /// Returns the latest run for each source of `dataset` that has a mirror, or else an empty one.
     pub(crate) fn mirror_runs_of(&self, dataset: &Dataset) -> Vec<MirrorRun> {
         let has_mirror = |m: &&DatasetMount| SourceSpec::from_record(&m.source_json).is_ok_and(|s| s.mirror.is_some());

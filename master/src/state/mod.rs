@@ -18,6 +18,7 @@ mod certificates;
 mod command;
 pub(crate) mod dataset;
 mod mirror;
+mod pin;
 mod replicas;
 mod ring_log;
 #[cfg(test)]
@@ -30,6 +31,7 @@ pub(crate) mod volume;
 
 pub(crate) use certificates::SpentToken;
 pub(crate) use command::{Command, CommandOutcome, SessionChange};
+pub(crate) use pin::{PinPlace, PinRecord};
 pub(crate) use replicas::{ReplicaSet, UploadOutcome};
 pub(crate) use share::Share;
 pub(crate) use snapshot::SnapshotRecord;
@@ -69,6 +71,9 @@ pub(crate) struct WorkerRecord {
     /// Whether the worker is shutting down. The next incarnation resets this.
     #[serde(default)]
     pub(crate) leaving: bool,
+    /// Whether the worker is gone because it fell silent.
+    #[serde(default)]
+    pub(crate) has_expired: bool,
 }
 
 impl WorkerRecord {
@@ -121,6 +126,9 @@ pub(crate) struct Dataset {
     pub(crate) cache_pin: bool,
     /// The creation time in Unix milliseconds, by the leader's clock.
     pub(crate) created_ms: u64,
+    /// The number of changes since its creation.
+    #[serde(default)]
+    pub(crate) revision: u64,
 }
 
 /// One mount's registration with the masters.
@@ -197,6 +205,14 @@ pub(crate) struct State {
     /// another mirror only with a new id.
     #[serde(default)]
     mirror_runs: BTreeMap<u64, BTreeMap<String, MirrorRun>>,
+    /// The pins of paths, by their tags.
+    #[serde(default)]
+    pins: BTreeMap<u16, PinRecord>,
+    #[serde(default)]
+    last_pin: u16,
+    /// Counts the changes to datasets and pins.
+    #[serde(default)]
+    edits: u64,
 }
 
 impl State {
@@ -225,11 +241,10 @@ impl State {
         &self.datasets
     }
 
-    /// Returns a counter that increases whenever a dataset is created or deleted, or a share
-    /// changes.
+    /// Returns a counter that increases whenever a dataset, a share or a pin changes.
     pub(crate) fn dataset_changes(&self) -> u64 {
         let deleted = self.last_dataset - self.datasets.len() as u64;
-        self.last_dataset + deleted + self.share_changes
+        self.last_dataset + deleted + self.share_changes + self.edits
     }
 
     /// Returns the disk encryption secrets by dataset id.

@@ -53,7 +53,10 @@ impl State {
             return CommandOutcome::refused(RefusalKind::Busy, text);
         }
         match self.snapshots.get_mut(dataset).and_then(|all| all.extract_if(.., |s| s.name == name).next()) {
-            Some(_) => CommandOutcome::Done,
+            Some(_) => {
+                self.remove_pins_if(|pin| pin.target.dataset == dataset && pin.target.snapshot == name);
+                CommandOutcome::Done
+            }
             None => CommandOutcome::refused(RefusalKind::NotFound, format!("there is no snapshot {mounted}")),
         }
     }

@@ -21,6 +21,7 @@ fn dataset(n: u8, ttl: u64) -> Dataset {
     Dataset {
         name: format!("d{n}"),
         id: 0,
+        revision: 0,
         mounts: vec![],
         consistency: "immutable".into(),
         cache_ttl_seconds: ttl,

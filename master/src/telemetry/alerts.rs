@@ -1,4 +1,4 @@
-//! Computes the cluster's current alerts for the dashboard.
+//! Computes the cluster's current alerts for `efc status`, the dashboard and the metrics.
 //!
 //! Mounts diagnose their own slow calls. This module combines their diagnoses with problems that
 //! only the masters can see.
@@ -18,6 +18,11 @@ use efc_proto::usage::RowFilter;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// How many further holders the alert about certificates names.
+const HOLDERS_NAMED: usize = 20;
+/// A volume counts as full from this percentage of its quota.
+const FULL_PERCENT: i64 = 95;
+
 /// How urgent an alert is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -26,7 +31,7 @@ pub enum Severity {
     Critical,
     /// Workloads are slowed down until an operator acts.
     Warning,
-    /// The problem will resolve itself.
+    /// The problem will resolve itself, or an operator wants it so.
     Notice,
 }
 
@@ -34,7 +39,7 @@ impl Severity {
     /// Returns the severity of a mount's diagnosis.
     pub(crate) fn of(diagnosis: &Diagnosis) -> Severity {
         match diagnosis.cause.as_str() {
-            "cold" | "locked" => Severity::Notice,
+            "cold" | "evicted" | "locked" | "rate-limit" => Severity::Notice,
             _ => Severity::Warning,
         }
     }
@@ -55,6 +60,12 @@ pub struct Alert {
     pub cure: String,
     /// The page with the details.
     pub link: String,
+}
+
+impl From<Alert> for efc_proto::control::Alert {
+    fn from(Alert { severity, cause, subject, text, cure, .. }: Alert) -> Self {
+        Self { cause, subject, text, cure, is_notice: severity == Severity::Notice }
+    }
 }
 
 fn alert(severity: Severity, cause: &str, text: String, cure: &str, link: &str) -> Alert {
@@ -82,7 +93,7 @@ fn size_of<'a>(workers: impl Iterator<Item = &'a WorkerRecord>) -> (usize, f64) 
 impl Telemetry {
     /// Returns all alerts, most severe first. Blocks on disk I/O.
     pub(crate) fn alerts(&self) -> Result<Vec<Alert>> {
-        let mut alerts = [self.master_alerts(), self.worker_alerts(), self.mount_alerts()].concat();
+        let mut alerts = [self.master_alerts(), self.worker_alerts(), self.mount_alerts(), self.data_alerts()].concat();
         alerts.extend(self.certificate_alert());
         let now = now_us();
         let errors = self.history.sums(Series::Datasets, &(now - 5 * MINUTE_US..now), RowFilter::ALL)?.0.total().errors;
@@ -92,7 +103,7 @@ impl Telemetry {
                 Severity::Critical,
                 "errors",
                 text,
-                "Read the log of the mount.",
+                "`efc top --sort errors` names their mounts. Read the logs of those.",
                 "/workloads?period=5m&sort=errors",
             ));
         }
@@ -133,8 +144,15 @@ impl Telemetry {
                 ending.push((end, holder.to_string(), when));
             }
         });
-        let (_, holder, when) = ending.iter().min()?;
-        let text = format!("The certificate of {holder} {when}. Processes with one that ends soon: {}.", ending.len());
+        ending.sort();
+        let (_, first, when) = ending.first()?;
+        let mut text = format!("The certificate of {first} {when}.");
+        if ending.len() > 1 {
+            let others = Vec::from_iter(ending[1..].iter().take(HOLDERS_NAMED).map(|(_, holder, _)| holder.as_str()));
+            let more = ending.len() - 1 - others.len();
+            let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+            text += &format!(" Those of {}{more} end soon too.", others.join(", "));
+        }
         let cure = "Renew them, as the security guide shows. Afterwards, nothing can mount or restart with them.";
         Some(alert(Severity::Warning, "certificate-ends", text, cure, "/nodes"))
     }
@@ -191,7 +209,7 @@ impl Telemetry {
         let latest = self.latest.lock();
         for worker in &workers {
             let id = &worker.id.0;
-            if worker.gone && !worker.is_draining() && latest.departed.contains_key(id) {
+            if worker.gone && !worker.is_draining() && (worker.has_expired || latest.departed.contains_key(id)) {
                 let cure = match has_orphans {
                     true => "Restart it with its disks. They may have the only copy of a dead mount's files.".into(),
                     false => format!("Restart it. If it is gone for good, run `efc workers forget {id}`."),
@@ -233,6 +251,27 @@ impl Telemetry {
             }
         }
         alerts
+    }
+
+    fn data_alerts(&self) -> Vec<Alert> {
+        let datasets = std::collections::BTreeSet::from_iter(self.failing_pins().map(|pin| pin.target.dataset));
+        let incomplete = datasets.into_iter().map(|dataset| {
+            let text = format!("A pin in {dataset} is not fully cached.");
+            alert(Severity::Warning, "pin-incomplete", text, "`efc cache pins` shows the reason.", "/datasets")
+        });
+        let is_near =
+            |used: i64, quota: i64| quota > 0 && i128::from(used) * 100 >= i128::from(quota) * i128::from(FULL_PERCENT);
+        let full = self.node.read(|s| {
+            let full =
+                s.volumes().filter(|v| is_near(v.used.bytes, v.limit.bytes) || is_near(v.used.files, v.limit.files));
+            Vec::from_iter(full.map(|volume| volume.name.clone()))
+        });
+        let full = full.first().map(|first| {
+            let more = if full.len() > 1 { format!(", and so have {} more", full.len() - 1) } else { String::new() };
+            let text = format!("Volume {first} has used {FULL_PERCENT}% of its quota or more{more}.");
+            alert(Severity::Warning, "volume-full", text, "Remove files, or raise it with `efc volume set`.", "/")
+        });
+        incomplete.chain(full).collect()
     }
 
     fn mount_alerts(&self) -> Vec<Alert> {

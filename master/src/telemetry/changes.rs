@@ -4,10 +4,11 @@
 //! [`Telemetry::propose`], so a change is recorded no matter where it came from.
 
 use super::{EVENTS_QUEUED_MAX, Telemetry};
-use crate::state::{Command, CommandOutcome, State, UploadOutcome};
-use efc_common::Result;
+use crate::state::dataset::check_change;
+use crate::state::{Command, CommandOutcome, Dataset, State, UploadOutcome};
 use efc_common::events::EventKind::{self, Change, Death, Failover, Join, Leave};
 use efc_common::id::{Incarnation, SessionId};
+use efc_common::{Error, Kind, Result};
 
 /// Returns whether another process has a session for the same mount.
 ///
@@ -41,6 +42,8 @@ fn describe(command: &Command, state: &State) -> Option<(EventKind, String, &'st
             (Change, format!("{} worker {id}.", if *draining { "Drained" } else { "Undrained" }), "/nodes")
         }
         Command::CreateDataset(d) => (Change, format!("Created dataset {}.", d.name), "/datasets"),
+        Command::ChangeDataset(d) => (Change, format!("Changed dataset {}.", d.name), "/datasets"),
+        Command::AddPin(pin) => (Change, format!("Added a pin in {}.", pin.target.dataset), "/datasets"),
         Command::DeleteDataset { name } => (Change, format!("Deleted dataset {name}."), "/datasets"),
         Command::CreateSnapshot(s) => (Change, format!("Created snapshot {}@{}.", s.dataset, s.name), "/datasets"),
         Command::DeleteSnapshot { dataset, name } => {
@@ -70,6 +73,21 @@ fn describe(command: &Command, state: &State) -> Option<(EventKind, String, &'st
 }
 
 impl Telemetry {
+    /// Validates and stores the next revision of a dataset.
+    ///
+    /// # Errors
+    /// See [`check_change`] and [`Command::ChangeDataset`].
+    pub(crate) async fn change_dataset(&self, new: Dataset, author: &str) -> Result<Dataset> {
+        let missing = Error::new(Kind::NotFound, format!("dataset `{}` does not exist", new.name));
+        self.node.linearizable().await?;
+        let Some(old) = self.node.read(|s| s.datasets().get(&new.name).cloned()) else { return Err(missing) };
+        check_change(&old, &new)?;
+        match self.propose(Command::ChangeDataset(new), author).await? {
+            CommandOutcome::Dataset(stored) => Ok(stored),
+            _ => Err(missing),
+        }
+    }
+
     /// Proposes a command and records an event if it succeeds. `author` is only recorded for
     /// operators' changes.
     ///

@@ -16,6 +16,7 @@ use prost::Message;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
+use tokio::sync::watch;
 
 /// The limit on the total size of all records.
 const BUDGET_BYTES: u64 = 56 << 20;
@@ -36,7 +37,7 @@ pub(crate) enum Series {
     Events,
     /// Jobs that a user started.
     Jobs,
-    /// Dataset measurements that the dashboard started automatically.
+    /// Holds nothing. Its number is taken, because stored histories have records under it.
     Surveys,
 }
 
@@ -65,7 +66,8 @@ impl Series {
                 (LEVELS[level].keep_us + LEVELS[level].span_us, usize::MAX)
             }
             Series::Changes | Series::Events => (30 * DAY_US, 5000),
-            Series::Jobs | Series::Surveys => (30 * DAY_US, 1000),
+            Series::Jobs => (30 * DAY_US, 1000),
+            Series::Surveys => (0, 0),
         };
         (now.saturating_sub(age), count)
     }
@@ -147,6 +149,8 @@ pub struct History {
     index: Mutex<HistoryIndex>,
     /// A random id of this process, used to detect cursors from before a restart.
     boot: u64,
+    /// The last change that another master is known to have copied.
+    copied: watch::Sender<u64>,
     pub(super) budget: u64,
 }
 
@@ -172,7 +176,13 @@ impl History {
                 index.insert(&record);
             }
         })?;
-        Ok(History { table, index: Mutex::new(index), boot: rand::random(), budget: BUDGET_BYTES })
+        Ok(History {
+            table,
+            index: Mutex::new(index),
+            boot: rand::random(),
+            copied: watch::Sender::new(0),
+            budget: BUDGET_BYTES,
+        })
     }
 
     /// Returns the total size of all records.
@@ -212,9 +222,9 @@ impl History {
         Ok(self.record(series, at_us)?.and_then(|record| T::decode(record.value).ok()))
     }
 
-    /// Returns the values of two series in one list, newest first.
-    pub(crate) fn newest_first<T: Message + Default>(&self, both: [Series; 2]) -> Result<Vec<T>> {
-        let keys = both.into_iter().flat_map(|s| self.weights(s, 0..u64::MAX).into_keys().map(move |at| (s, at)));
+    /// Returns the values of several series in one list, newest first.
+    pub(crate) fn newest_first<T: Message + Default>(&self, all: impl IntoIterator<Item = Series>) -> Result<Vec<T>> {
+        let keys = all.into_iter().flat_map(|s| self.weights(s, 0..u64::MAX).into_keys().map(move |at| (s, at)));
         let mut keys = Vec::from_iter(keys);
         keys.sort_by_key(|(_, at)| std::cmp::Reverse(*at));
         keys.into_iter().filter_map(|(series, at)| self.get(series, at).transpose()).collect()
@@ -242,11 +252,19 @@ impl History {
         Ok(())
     }
 
+    /// Waits until another master has copied all changes so far.
+    pub(super) async fn await_copy(&self) {
+        let latest = self.index.lock().changes;
+        // The sender lives as long as `self`.
+        let _ = self.copied.subscribe().wait_for(|copied| *copied >= latest).await;
+    }
+
     /// Returns the next batch of records that changed after `cursor`. A cursor from before a
     /// restart starts over from the beginning.
     pub(crate) fn changes(&self, cursor: HistoryCursor) -> Result<HistoryChanges> {
         let mut next =
             HistoryCursor { boot: self.boot, change: if cursor.boot == self.boot { cursor.change } else { 0 } };
+        self.copied.send_modify(|copied| *copied = next.change.max(*copied));
         let mut changed = Vec::new();
         for (number, series) in self.index.lock().series.iter().enumerate() {
             let newer = series.records.iter().filter(|(_, r)| r.change > next.change);

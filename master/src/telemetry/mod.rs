@@ -2,7 +2,8 @@
 //!
 //! The leader receives usage `reports` from mounts and workers, and sends them `orders` (commands
 //! from the dashboard). Every ten seconds it stores the accumulated counters as a *frame*. Frames,
-//! events and jobs make up the `history`, which all masters copy from each other.
+//! events and `jobs` make up the `history`, which all masters copy from each other. The leader's
+//! own `rounds` find out how much of a dataset is cached, and load what `pins` lack.
 //!
 //! Leases and reads never depend on this module, and its background failures do not stop the
 //! master.
@@ -12,14 +13,18 @@ mod changes;
 mod export;
 pub(crate) mod frames;
 pub(crate) mod history;
+mod jobs;
 mod mirrors;
 mod orders;
+mod pins;
 pub(crate) mod reports;
+pub(crate) mod rounds;
 
 pub use alerts::{Alert, Severity};
 pub use frames::{LEVELS, Level};
 pub use history::History;
 
+use crate::coordinator::Heartbeats;
 use crate::raft::RaftNode;
 use efc_client::master::MasterClient;
 use efc_common::Result;
@@ -56,7 +61,9 @@ pub(crate) struct Telemetry {
     pub(crate) latest: Mutex<LatestReports>,
     /// The last status of each other master, or `None` if it did not reply.
     pub(crate) other_masters: Mutex<BTreeMap<u64, Option<StatusReply>>>,
+    pub(crate) heartbeats: Arc<Heartbeats>,
     orders: Mutex<Orders>,
+    rounds: Mutex<rounds::Rounds>,
     /// The sums for `/metrics`.
     exported: Mutex<UsageSums>,
     queued_events: Mutex<Vec<(Series, Event)>>,
@@ -74,7 +81,9 @@ impl Telemetry {
             node,
             latest: Mutex::default(),
             other_masters: Mutex::default(),
+            heartbeats: Arc::default(),
             orders: Mutex::default(),
+            rounds: Mutex::default(),
             exported: Mutex::default(),
             queued_events: Mutex::default(),
             last_time: Mutex::default(),
@@ -84,6 +93,8 @@ impl Telemetry {
         tasks.spawn(telemetry.clone().run_timer());
         tasks.spawn(telemetry.clone().copy_histories());
         tasks.spawn(telemetry.clone().watch_ring());
+        tasks.spawn(telemetry.clone().keep_pins());
+        tasks.spawn(telemetry.clone().watch_jobs());
         Ok(telemetry)
     }
 
@@ -170,6 +181,13 @@ impl Telemetry {
         self.history.roll_up(now)?;
         self.history.trim(now)?;
         if now == LEVELS[2].start_of(now) { self.forget_idle_workloads(now) } else { Ok(()) }
+    }
+
+    /// Waits until the history so far would outlast this master, unless the others lag.
+    pub(crate) async fn await_second_copy(&self) {
+        if self.node.view().masters.len() > 1 {
+            let _ = tokio::time::timeout(2 * COPY_EVERY, self.history.await_copy()).await;
+        }
     }
 
     async fn copy_histories(self: Arc<Self>) {

@@ -1,36 +1,24 @@
-//! Delivers *orders*, the dashboard's commands to mounts and workers. Also tracks *jobs*, the
-//! warm-ups and measurements that some orders start.
+//! Delivers *orders*, the dashboard's commands to mounts and workers.
 //!
 //! Mounts do not listen on a port, so each keeps a long poll open to the leader. An order fails
 //! unless it is delivered to a poll within a few seconds. Orders are never queued, so they cannot
 //! start long after they were issued.
 
 use super::Telemetry;
-use super::frames::SECOND_US;
-use super::history::Series;
-use super::reports::{address, worker_address};
+use super::reports::address;
 use efc_client::master::ORDER_POLL;
-use efc_common::units::now_us;
 use efc_common::{Error, Kind, Result};
-use efc_proto::telemetry::job::State;
 use efc_proto::telemetry::order::Action;
 use efc_proto::telemetry::{Job, Order, OrderResult, Reporter};
 use efc_trust::Peer;
-use prost::Message;
-use rand::seq::IteratorRandom;
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
 /// The timeout for an order, whose result a browser waits for. If a remote browser has no client
 /// certificate, the HTTP server closes the connection after ten seconds, so this must be shorter.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(7);
-/// A job is shown as failed if it reports no progress for this long.
-const JOB_SILENCE_US: u64 = 30 * SECOND_US;
-const JOB_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Default)]
 pub(super) struct Orders {
@@ -45,10 +33,6 @@ impl Orders {
         self.polls.retain(|_, poll| !poll.is_closed());
         self.results.retain(|_, result| !result.is_closed());
     }
-}
-
-fn series_of(job: &Job) -> Series {
-    if job.files_max > 0 { Series::Surveys } else { Series::Jobs }
 }
 
 impl Telemetry {
@@ -87,7 +71,7 @@ impl Telemetry {
         self.send(mount, Order { action: action.into(), argument: argument.into(), ..Order::default() }).await
     }
 
-    async fn send(&self, to: &str, mut order: Order) -> Result<String> {
+    pub(super) async fn send(&self, to: &str, mut order: Order) -> Result<String> {
         // The id is random, so that only the recipient can submit the result.
         order.id = rand::random_range(1..=u64::MAX);
         let (page, result) = oneshot::channel();
@@ -106,75 +90,8 @@ impl Telemetry {
         }
     }
 
-    /// Starts a job on a mount of the dataset, or on a worker if no mount is suitable. Mounts are
-    /// preferred because they are sure to have the origin's credentials.
-    pub(crate) async fn start_job(&self, job: Job) -> Result<()> {
-        self.node.require_leader()?;
-        let mounts = self.mounts().into_iter().filter(|m| !m.is_tenant && m.has_all_of(&job.dataset));
-        let workers =
-            self.node.read(|s| Vec::from_iter(s.workers().filter(|w| w.in_ring()).map(|w| worker_address(&w.id.0))));
-        let is_polling = |address: &String| self.orders.lock().polls.get(address).is_some_and(|poll| !poll.is_closed());
-        let mount = mounts.filter(|m| !m.is_silent()).map(|m| m.id.clone()).max_by_key(is_polling);
-        let runner = mount.or_else(|| workers.into_iter().choose(&mut rand::rng()));
-        let runner = runner
-            .ok_or_else(|| Error::new(Kind::Unavailable, "no worker is in the ring; start one with `efc worker`"))?;
-        let mut job = self.update_job(job)?;
-        if let Err(e) = self
-            .send(&runner, Order { action: Action::RunJob.into(), job: Some(job.clone()), ..Order::default() })
-            .await
-        {
-            job.set_state(State::Failed);
-            job.progress.get_or_insert_default().errors.push(e.to_string());
-            return self.update_job(job).and(Err(e));
-        }
-        Ok(())
-    }
-
-    /// Starts a job in the background. A failure to deliver it is recorded in the job.
-    pub(crate) fn start_job_later(self: &Arc<Self>, job: Job) {
-        let telemetry = self.clone();
-        self.tasks.spawn(async move { drop(telemetry.start_job(job).await) });
-    }
-
-    /// Creates a job if its id is 0, and otherwise updates its state and progress. A finished job
-    /// is left unchanged. Returns the stored job.
-    pub(crate) fn update_job(&self, mut update: Job) -> Result<Job> {
-        if let Some(progress) = &mut update.progress {
-            progress.errors.truncate(1);
-        }
-        if update.encoded_len() > JOB_BYTES_MAX {
-            return Err(Error::new(Kind::Invalid, "the description of the job is too long"));
-        }
-        block_in_place(|| {
-            let _alone = self.updating_job.lock();
-            let mut job = match update.id {
-                0 => Job { id: self.unique_time(), state: State::Running.into(), ..update.clone() },
-                _ => self.stored_job(&update)?,
-            };
-            if job.state() == State::Running {
-                let updated_us = now_us().max(job.updated_us.saturating_add(1));
-                let owner = if job.owner.is_empty() { update.owner } else { job.owner };
-                job = Job { state: update.state, progress: update.progress.or(job.progress), updated_us, owner, ..job };
-                self.history.put(series_of(&job), job.id, job.updated_us, &job)?;
-            }
-            Ok(job)
-        })
-    }
-
-    /// Returns the record of the job that `update` is about. Blocks on disk I/O.
-    pub(crate) fn stored_job(&self, update: &Job) -> Result<Job> {
-        let missing = || Error::new(Kind::NotFound, format!("there is no job {}", update.id));
-        self.history.get(series_of(update), update.id)?.ok_or_else(missing)
-    }
-
-    /// Returns all jobs, newest first. Blocks on disk I/O.
-    pub(crate) fn jobs(&self) -> Result<Vec<Job>> {
-        let mut jobs: Vec<Job> = self.history.newest_first([Series::Jobs, Series::Surveys])?;
-        for job in jobs.iter_mut().filter(|j| j.state() == State::Running && j.updated_us < now_us() - JOB_SILENCE_US) {
-            job.set_state(State::Failed);
-            job.progress.get_or_insert_default().errors =
-                vec!["The process that ran this job has stopped reporting. Start the job again.".into()];
-        }
-        Ok(jobs)
+    /// Returns whether the process with this id is waiting for an order.
+    pub(super) fn is_polling(&self, id: &str) -> bool {
+        self.orders.lock().polls.get(id).is_some_and(|poll| !poll.is_closed())
     }
 }

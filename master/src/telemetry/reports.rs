@@ -7,11 +7,14 @@
 
 use super::Telemetry;
 use super::frames::{LEVELS, SECOND_US};
+use crate::status::worker_info;
 use efc_common::events::{self, EventKind};
-use efc_common::id::{ContentId, WorkerId, hex};
+use efc_common::id::{ContentId, Incarnation, WorkerId, hex};
+use efc_common::source::RATES;
 use efc_common::units::now_us;
 use efc_common::usage::{Usage, Workload};
 use efc_common::{Error, Kind, Result};
+use efc_proto::control::WorkerInfo;
 use efc_proto::data::CacheStats;
 use efc_proto::telemetry::{Backlog, DepartedWorker, MountStatus, ReportReply, ReportRequest, Reporter, UsageTable};
 use efc_proto::usage::UsageSums;
@@ -54,6 +57,15 @@ impl LiveMount {
     pub(crate) fn has_all_of(&self, dataset: &String) -> bool {
         let named = self.status.source.strip_prefix("dataset://");
         self.status.datasets.contains(dataset) && named.is_none_or(|name| name.trim_end_matches('/') == dataset)
+    }
+
+    /// Returns the value of one of the mount's options.
+    pub(crate) fn option(&self, name: &str) -> Option<&str> {
+        self.status.options.iter().rev().find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    pub(super) fn is_rate_limited(&self) -> bool {
+        RATES.iter().filter_map(|name| self.option(name)).any(|rate| rate != "0")
     }
 
     pub(crate) fn backlog(&self) -> Backlog {
@@ -250,6 +262,24 @@ impl Telemetry {
             }
         }
         counts
+    }
+
+    /// Returns all workers, with what the leader knows about them.
+    pub(crate) fn workers(&self) -> Vec<WorkerInfo> {
+        let mut workers = self.node.read(|s| {
+            let is_needed = |id| s.orphans_of(id).next().is_some();
+            Vec::from_iter(s.workers().map(|w| WorkerInfo { is_needed: is_needed(&w.id), ..worker_info(w) }))
+        });
+        let avoided = self.avoided_workers();
+        for w in &mut workers {
+            w.avoided_by = avoided.get(&w.id).copied().unwrap_or(0);
+            let id = WorkerId(w.id.clone());
+            if let Some((silent, load)) = self.heartbeats.of_worker(&id, Incarnation(w.incarnation)) {
+                w.silent_ms = silent.as_millis() as u64;
+                w.load = load;
+            }
+        }
+        workers
     }
 
     /// Returns all mounts that have reported recently.

@@ -6,7 +6,7 @@ mod fingerprint;
 use fingerprint::{FILES, fingerprint};
 use std::path::Path;
 
-const PRINTED_AS_JSON: [&str; 12] = [
+const PRINTED_AS_JSON: [&str; 13] = [
     "Backlog",
     "CallSample",
     "Diagnosis",
@@ -19,6 +19,7 @@ const PRINTED_AS_JSON: [&str; 12] = [
     "Placement",
     "ReadSample",
     "Stages",
+    "Target",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

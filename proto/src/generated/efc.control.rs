@@ -480,9 +480,6 @@ pub struct StatusReply {
     /// The HTTP listen address. Only the Status call sets it.
     #[prost(string, tag = "16")]
     pub http: ::prost::alloc::string::String,
-    /// Whether this master can apply the command RecordMirrorRun.
-    #[prost(bool, tag = "17")]
-    pub knows_mirror_runs: bool,
     /// When the first certificate expires, in Unix seconds, or 0. The leader knows those of the whole
     /// cluster, and another master only its own. Only the Status call sets it.
     #[prost(uint64, tag = "18")]
@@ -541,6 +538,9 @@ pub struct WorkerInfo {
     /// How many mounts find it slow or unreachable. Leader only.
     #[prost(uint32, tag = "12")]
     pub avoided_by: u32,
+    /// It holds files that a dead mount has not uploaded. Leader only.
+    #[prost(bool, tag = "13")]
+    pub is_needed: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WorkerLoad {
@@ -558,6 +558,28 @@ pub struct WorkerLoad {
     pub origin_bytes: u64,
     #[prost(uint64, tag = "7")]
     pub connections: u64,
+    /// Set once a drained worker has begun to hand its cache over.
+    #[prost(message, optional, tag = "8")]
+    pub handover: ::core::option::Option<Handover>,
+    /// Increases whenever a command evicts or unpins data.
+    #[prost(uint64, tag = "9")]
+    pub removals: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Handover {
+    #[prost(uint64, tag = "1")]
+    pub segments: u64,
+    /// The segments that it has tried to hand over.
+    #[prost(uint64, tag = "2")]
+    pub offered: u64,
+    /// Those that their next owners have stored.
+    #[prost(uint64, tag = "3")]
+    pub taken: u64,
+    #[prost(bool, tag = "4")]
+    pub is_done: bool,
+    /// What exceeded the other workers' free space at the start.
+    #[prost(uint64, tag = "5")]
+    pub shortfall_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegisterWorkerRequest {
@@ -594,7 +616,7 @@ pub struct HeartbeatReply {
     pub epoch: u64,
     #[prost(enumeration = "WorkerState", tag = "2")]
     pub state: i32,
-    /// Increases whenever a dataset is created or deleted.
+    /// Increases whenever a dataset, a share or a pin changes.
     #[prost(uint64, tag = "3")]
     pub datasets: u64,
     /// The highest `at_us` in RingReply.revocations.
@@ -692,6 +714,18 @@ pub struct Dataset {
     /// Set only for `DatasetRef.with_mirror_status`.
     #[prost(message, optional, tag = "7")]
     pub mirror_status: ::core::option::Option<super::telemetry::MirrorStatus>,
+    /// The number of changes since its creation.
+    #[prost(uint64, tag = "8")]
+    pub revision: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DatasetRevision {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+    #[prost(uint64, tag = "3")]
+    pub revision: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Mount {
@@ -749,6 +783,65 @@ pub struct ListDatasetsReply {
     pub datasets: ::prost::alloc::vec::Vec<Dataset>,
     #[prost(message, repeated, tag = "2")]
     pub shares: ::prost::alloc::vec::Vec<Share>,
+    /// The tags of all pins.
+    #[prost(uint32, repeated, tag = "3")]
+    pub pin_tags: ::prost::alloc::vec::Vec<u32>,
+}
+/// Data that the cluster keeps cached (decision 0067).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Pin {
+    /// See efc.data.PinMark.
+    #[prost(uint32, tag = "1")]
+    pub tag: u32,
+    /// Such as dataset://NAME/PATH or s3://BUCKET/PATH.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// Empty for a dataset's own pin.
+    #[prost(string, tag = "3")]
+    pub author: ::prost::alloc::string::String,
+    /// When the latest round ended, or 0.
+    #[prost(uint64, tag = "4")]
+    pub checked_us: u64,
+    /// `progress` is that of a round which is still fetching.
+    #[prost(bool, tag = "5")]
+    pub is_loading: bool,
+    #[prost(message, optional, tag = "6")]
+    pub progress: ::core::option::Option<super::telemetry::JobProgress>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Pins {
+    #[prost(message, repeated, tag = "1")]
+    pub pins: ::prost::alloc::vec::Vec<Pin>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListPinsRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListJobsRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListJobsReply {
+    #[prost(message, repeated, tag = "1")]
+    pub jobs: ::prost::alloc::vec::Vec<super::telemetry::Job>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListAlertsRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListAlertsReply {
+    #[prost(message, repeated, tag = "1")]
+    pub alerts: ::prost::alloc::vec::Vec<Alert>,
+}
+/// See efc_master::telemetry::Alert.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Alert {
+    #[prost(string, tag = "1")]
+    pub cause: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub subject: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub text: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub cure: ::prost::alloc::string::String,
+    #[prost(bool, tag = "5")]
+    pub is_notice: bool,
 }
 /// A part of the pool for some datasets (decision 0042).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1683,6 +1776,51 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "GetDataset"));
             self.inner.unary(req, path, codec).await
         }
+        /// Replaces the dataset that has the given `id` and `revision`, or else fails with `stale`. Of its
+        /// sources, only the credentials and the rate limits may change.
+        pub async fn change_dataset(
+            &mut self,
+            request: impl tonic::IntoRequest<super::Dataset>,
+        ) -> std::result::Result<tonic::Response<super::Dataset>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/ChangeDataset",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "ChangeDataset"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Long-polls for a revision above the given one. Any master serves this call.
+        pub async fn watch_dataset(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DatasetRevision>,
+        ) -> std::result::Result<tonic::Response<super::Dataset>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/WatchDataset",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "WatchDataset"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn list_datasets(
             &mut self,
             request: impl tonic::IntoRequest<super::ListDatasetsRequest>,
@@ -1728,8 +1866,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "DeleteDataset"));
             self.inner.unary(req, path, codec).await
         }
-        /// Records a run of `efc sync --mirror`. Fails with `unsupported` if a master may be too
-        /// old.
+        /// Records a run of `efc sync --mirror`.
         pub async fn record_mirror_run(
             &mut self,
             request: impl tonic::IntoRequest<super::super::telemetry::MirrorRun>,
@@ -1894,6 +2031,73 @@ pub mod cluster_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("efc.control.Cluster", "DeleteShare"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// ---- pins (leader) ----
+        /// Has the cluster keep some data cached. Returns the existing pin if there is one.
+        pub async fn add_pin(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::telemetry::Target>,
+        ) -> std::result::Result<tonic::Response<super::Pin>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/AddPin",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "AddPin"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes and returns the pins at and below a path, or all pins of paths if the target is empty.
+        /// Fails with `busy` if a pin that stays would cover the path.
+        pub async fn remove_pins(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::telemetry::Target>,
+        ) -> std::result::Result<tonic::Response<super::Pins>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/RemovePins",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "RemovePins"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_pins(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListPinsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Pins>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/ListPins",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "ListPins"));
             self.inner.unary(req, path, codec).await
         }
         /// ---- replicated writes (leader) ----
@@ -2422,6 +2626,78 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("efc.control.Cluster", "FinishOrder"));
             self.inner.unary(req, path, codec).await
         }
+        /// Starts a warm-up that the masters see through to its end.
+        pub async fn start_job(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::telemetry::Job>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::Job>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/StartJob",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "StartJob"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the jobs that users have started, newest first.
+        pub async fn list_jobs(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListJobsRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListJobsReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/ListJobs",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "ListJobs"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the current problems, worst first.
+        pub async fn list_alerts(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListAlertsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListAlertsReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/efc.control.Cluster/ListAlerts",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("efc.control.Cluster", "ListAlerts"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Records a job's progress. The reply shows whether the job was cancelled.
         pub async fn update_job(
             &mut self,
@@ -2689,6 +2965,17 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::DatasetRef>,
         ) -> std::result::Result<tonic::Response<super::Dataset>, tonic::Status>;
+        /// Replaces the dataset that has the given `id` and `revision`, or else fails with `stale`. Of its
+        /// sources, only the credentials and the rate limits may change.
+        async fn change_dataset(
+            &self,
+            request: tonic::Request<super::Dataset>,
+        ) -> std::result::Result<tonic::Response<super::Dataset>, tonic::Status>;
+        /// Long-polls for a revision above the given one. Any master serves this call.
+        async fn watch_dataset(
+            &self,
+            request: tonic::Request<super::DatasetRevision>,
+        ) -> std::result::Result<tonic::Response<super::Dataset>, tonic::Status>;
         async fn list_datasets(
             &self,
             request: tonic::Request<super::ListDatasetsRequest>,
@@ -2700,8 +2987,7 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::DatasetRef>,
         ) -> std::result::Result<tonic::Response<super::Dataset>, tonic::Status>;
-        /// Records a run of `efc sync --mirror`. Fails with `unsupported` if a master may be too
-        /// old.
+        /// Records a run of `efc sync --mirror`.
         async fn record_mirror_run(
             &self,
             request: tonic::Request<super::super::telemetry::MirrorRun>,
@@ -2746,6 +3032,22 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::Share>,
         ) -> std::result::Result<tonic::Response<super::Share>, tonic::Status>;
+        /// ---- pins (leader) ----
+        /// Has the cluster keep some data cached. Returns the existing pin if there is one.
+        async fn add_pin(
+            &self,
+            request: tonic::Request<super::super::telemetry::Target>,
+        ) -> std::result::Result<tonic::Response<super::Pin>, tonic::Status>;
+        /// Removes and returns the pins at and below a path, or all pins of paths if the target is empty.
+        /// Fails with `busy` if a pin that stays would cover the path.
+        async fn remove_pins(
+            &self,
+            request: tonic::Request<super::super::telemetry::Target>,
+        ) -> std::result::Result<tonic::Response<super::Pins>, tonic::Status>;
+        async fn list_pins(
+            &self,
+            request: tonic::Request<super::ListPinsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Pins>, tonic::Status>;
         /// ---- replicated writes (leader) ----
         /// Records which workers hold the unflushed files of a session. No workers means that none do.
         async fn set_replicas(
@@ -2895,6 +3197,24 @@ pub mod cluster_server {
             tonic::Response<super::super::telemetry::Ack>,
             tonic::Status,
         >;
+        /// Starts a warm-up that the masters see through to its end.
+        async fn start_job(
+            &self,
+            request: tonic::Request<super::super::telemetry::Job>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::telemetry::Job>,
+            tonic::Status,
+        >;
+        /// Returns the jobs that users have started, newest first.
+        async fn list_jobs(
+            &self,
+            request: tonic::Request<super::ListJobsRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListJobsReply>, tonic::Status>;
+        /// Returns the current problems, worst first.
+        async fn list_alerts(
+            &self,
+            request: tonic::Request<super::ListAlertsRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListAlertsReply>, tonic::Status>;
         /// Records a job's progress. The reply shows whether the job was cancelled.
         async fn update_job(
             &self,
@@ -3459,6 +3779,92 @@ pub mod cluster_server {
                     };
                     Box::pin(fut)
                 }
+                "/efc.control.Cluster/ChangeDataset" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeDatasetSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::Dataset>
+                    for ChangeDatasetSvc<T> {
+                        type Response = super::Dataset;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::Dataset>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::change_dataset(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeDatasetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/WatchDataset" => {
+                    #[allow(non_camel_case_types)]
+                    struct WatchDatasetSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::DatasetRevision>
+                    for WatchDatasetSvc<T> {
+                        type Response = super::Dataset;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DatasetRevision>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::watch_dataset(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WatchDatasetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/efc.control.Cluster/ListDatasets" => {
                     #[allow(non_camel_case_types)]
                     struct ListDatasetsSvc<T: Cluster>(pub Arc<T>);
@@ -3837,6 +4243,139 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteShareSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/AddPin" => {
+                    #[allow(non_camel_case_types)]
+                    struct AddPinSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::super::telemetry::Target>
+                    for AddPinSvc<T> {
+                        type Response = super::Pin;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::telemetry::Target>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::add_pin(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AddPinSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/RemovePins" => {
+                    #[allow(non_camel_case_types)]
+                    struct RemovePinsSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::super::telemetry::Target>
+                    for RemovePinsSvc<T> {
+                        type Response = super::Pins;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::telemetry::Target>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::remove_pins(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RemovePinsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/ListPins" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListPinsSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::ListPinsRequest>
+                    for ListPinsSvc<T> {
+                        type Response = super::Pins;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListPinsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::list_pins(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListPinsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -4822,6 +5361,139 @@ pub mod cluster_server {
                     };
                     Box::pin(fut)
                 }
+                "/efc.control.Cluster/StartJob" => {
+                    #[allow(non_camel_case_types)]
+                    struct StartJobSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::super::telemetry::Job>
+                    for StartJobSvc<T> {
+                        type Response = super::super::telemetry::Job;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::telemetry::Job>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::start_job(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StartJobSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/ListJobs" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListJobsSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::ListJobsRequest>
+                    for ListJobsSvc<T> {
+                        type Response = super::ListJobsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListJobsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::list_jobs(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListJobsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Cluster/ListAlerts" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListAlertsSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::ListAlertsRequest>
+                    for ListAlertsSvc<T> {
+                        type Response = super::ListAlertsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListAlertsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::list_alerts(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListAlertsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/efc.control.Cluster/UpdateJob" => {
                     #[allow(non_camel_case_types)]
                     struct UpdateJobSvc<T: Cluster>(pub Arc<T>);
@@ -5688,6 +6360,25 @@ pub mod raft_client {
             req.extensions_mut().insert(GrpcMethod::new("efc.control.Raft", "Vote"));
             self.inner.unary(req, path, codec).await
         }
+        /// Asks whether a vote would be granted, without starting a new term.
+        pub async fn pre_vote(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RaftMessage>,
+        ) -> std::result::Result<tonic::Response<super::RaftMessage>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/efc.control.Raft/PreVote");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("efc.control.Raft", "PreVote"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::RaftMessage>,
@@ -5735,6 +6426,11 @@ pub mod raft_server {
             request: tonic::Request<super::RaftMessage>,
         ) -> std::result::Result<tonic::Response<super::RaftMessage>, tonic::Status>;
         async fn vote(
+            &self,
+            request: tonic::Request<super::RaftMessage>,
+        ) -> std::result::Result<tonic::Response<super::RaftMessage>, tonic::Status>;
+        /// Asks whether a vote would be granted, without starting a new term.
+        async fn pre_vote(
             &self,
             request: tonic::Request<super::RaftMessage>,
         ) -> std::result::Result<tonic::Response<super::RaftMessage>, tonic::Status>;
@@ -5935,6 +6631,49 @@ pub mod raft_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = VoteSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/efc.control.Raft/PreVote" => {
+                    #[allow(non_camel_case_types)]
+                    struct PreVoteSvc<T: Raft>(pub Arc<T>);
+                    impl<T: Raft> tonic::server::UnaryService<super::RaftMessage>
+                    for PreVoteSvc<T> {
+                        type Response = super::RaftMessage;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RaftMessage>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Raft>::pre_vote(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PreVoteSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

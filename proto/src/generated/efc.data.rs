@@ -27,9 +27,6 @@ pub struct Hello {
     /// The worker accepts Offer and Replicate from this client.
     #[prost(bool, tag = "7")]
     pub takes_writes: bool,
-    /// The client understands `directories`. Others are given no tier.
-    #[prost(bool, tag = "8")]
-    pub knows_directories: bool,
     /// The other shared tiers. The last descriptors are the data, the seals and the token of each.
     #[prost(message, repeated, tag = "9")]
     pub directories: ::prost::alloc::vec::Vec<SharedDirectory>,
@@ -70,6 +67,9 @@ pub struct Attach {
     /// The certificates in the source's `ca_file`. A worker opens no file that a caller names.
     #[prost(string, tag = "7")]
     pub ca_pem: ::prost::alloc::string::String,
+    /// A worker that knows an earlier one asks the masters again.
+    #[prost(uint64, tag = "8")]
+    pub dataset_revision: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Attached {
@@ -102,12 +102,6 @@ pub struct Read {
     /// Requests locations instead of bytes, if memory is shared.
     #[prost(bool, tag = "9")]
     pub by_location: bool,
-    /// The client understands `Location.appended_at`. Without this, `by_location` has no effect.
-    #[prost(bool, tag = "10")]
-    pub knows_appended: bool,
-    /// Ignored.
-    #[prost(bool, tag = "11")]
-    pub needs_memory: bool,
     /// If the origin checks users, a miss is fetched as this one instead of as the worker.
     #[prost(message, optional, tag = "12")]
     pub user: ::core::option::Option<User>,
@@ -115,6 +109,19 @@ pub struct Read {
     pub via: i32,
     #[prost(message, optional, tag = "14")]
     pub place: ::core::option::Option<Place>,
+    /// With `fill_only`, also pins the range.
+    #[prost(message, optional, tag = "15")]
+    pub pin: ::core::option::Option<PinMark>,
+}
+/// Says which pin holds a segment, and when that pin last found it in one of its files.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PinMark {
+    /// The pin's number, below 65,536. 0 is for data that no pin manages.
+    #[prost(uint32, tag = "1")]
+    pub tag: u32,
+    /// A random number below 65,536, or 0 outside a round.
+    #[prost(uint32, tag = "2")]
+    pub round: u32,
 }
 /// Says where a file is. A tenant adds it to each NFS file handle, because a handle does not show
 /// which dataset it belongs to.
@@ -143,20 +150,17 @@ pub struct User {
 pub struct ReadMany {
     #[prost(message, repeated, tag = "1")]
     pub items: ::prost::alloc::vec::Vec<Read>,
-    /// Whole blocks or small files that will probably be read soon, sent instead of `items`. The
-    /// worker replies with one Data frame without a bulk once all of them are cached.
-    #[prost(message, repeated, tag = "2")]
-    pub prefetch: ::prost::alloc::vec::Vec<Read>,
-    /// Small files whose locations in shared memory are wanted, sent instead of `items`. The worker
-    /// fetches nothing, and replies with one Data frame without a bulk.
-    #[prost(message, repeated, tag = "3")]
-    pub locate: ::prost::alloc::vec::Vec<Read>,
-    /// Sent instead of `items`. The worker replies with one Data frame that has `total`.
-    #[prost(message, optional, tag = "4")]
-    pub tally: ::core::option::Option<Tally>,
+}
+/// Names whole blocks or small files that will probably be read soon. The worker fetches those that
+/// it lacks, unless they are `cached_only`. With a `via` that asks for a copy, they come from their
+/// owner. The reply is one Data frame without a bulk, once all fetches have ended.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Prefetch {
+    #[prost(message, repeated, tag = "1")]
+    pub items: ::prost::alloc::vec::Vec<Read>,
 }
 /// Adds to the count of what all clients have lately read of a directory, a tree or a file. Each of
-/// them reads too little of it to tell an epoch from a sample.
+/// them reads too little of it to tell an epoch from a sample. The reply is one Data frame.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Tally {
     #[prost(uint32, tag = "1")]
@@ -183,7 +187,7 @@ pub struct Data {
     /// The tier that supplied the bytes.
     #[prost(enumeration = "Tier", tag = "5")]
     pub tier: i32,
-    /// With `fill_only`, the bytes fetched from the origin for this reply.
+    /// The bytes that this request has fetched from the origin, in one frame.
     #[prost(uint32, tag = "6")]
     pub filled: u32,
     /// The segments in shared memory that hold the range, in order. If there are any, the bulk and
@@ -210,9 +214,9 @@ pub struct Data {
     /// request therefore says nothing about the origin's speed.
     #[prost(bool, tag = "13")]
     pub head_start: bool,
-    /// In the reply to `prefetch` or `locate`, the location of each requested file, in order.
+    /// In the reply to `Prefetch`, what has become of each item, in order.
     #[prost(message, repeated, tag = "14")]
-    pub files: ::prost::alloc::vec::Vec<FileLocation>,
+    pub files: ::prost::alloc::vec::Vec<Prefetched>,
     /// If nonzero, the frame has no data. About this many other clients have just read the range, so
     /// this one should ask for a copy.
     #[prost(uint32, tag = "15")]
@@ -223,7 +227,7 @@ pub struct Data {
     /// In the reply to `Borrow`, whom to ask instead.
     #[prost(message, optional, tag = "17")]
     pub lender: ::core::option::Option<Lender>,
-    /// In the reply to `tally`, the new count.
+    /// In the reply to `Tally`, the new count.
     #[prost(uint64, tag = "18")]
     pub total: u64,
     /// In the reply to `Transfer`, the download had the source's checksum.
@@ -239,20 +243,24 @@ pub struct Data {
     /// The reply to `Consent`.
     #[prost(bool, tag = "22")]
     pub has_consent: bool,
+    /// With `refetched`, a command had evicted the bytes.
+    #[prost(bool, tag = "23")]
+    pub was_removed: bool,
 }
-/// The segments of a small file in shared memory. There are none unless the request set
-/// `by_location` and the file is in memory. A prefetch must also have started the fetch, and its
-/// file must still be unread. `locate` leaves out such unread files.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FileLocation {
+pub struct Prefetched {
+    /// The segments of a small file, if the request set `by_location` and they are in shared memory.
     #[prost(message, repeated, tag = "1")]
     pub locations: ::prost::alloc::vec::Vec<Location>,
-    /// The worker's id for the file.
+    /// The worker's id for the file, if it was prefetched and is unread.
     #[prost(bytes = "bytes", tag = "2")]
     pub content: ::prost::bytes::Bytes,
-    /// The file was already cached or being fetched.
+    /// This request has fetched the item from the origin.
     #[prost(bool, tag = "3")]
-    pub was_cached: bool,
+    pub was_fetched: bool,
+    /// Why the worker lacks the item.
+    #[prost(message, optional, tag = "4")]
+    pub fail: ::core::option::Option<Fail>,
 }
 /// The location of a whole segment in a shared tier. It is valid as long as the seal of its slot
 /// equals `seal`.
@@ -292,7 +300,7 @@ pub struct Touch {
     /// The bytes read since the previous report.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// If this is the first read of a prefetched segment, the `content` of its FileLocation.
+    /// If this is the first read of a prefetched segment, its `Prefetched.content`.
     #[prost(bytes = "bytes", tag = "4")]
     pub prefetched: ::prost::bytes::Bytes,
 }
@@ -317,13 +325,17 @@ pub struct Borrow {
     pub flight: u64,
     /// Segments whose copies have been read. The owner counts them as hits, and lends nothing.
     #[prost(message, repeated, tag = "6")]
-    pub hits: ::prost::alloc::vec::Vec<CopyHit>,
+    pub hits: ::prost::alloc::vec::Vec<SegmentId>,
     /// Whether the copy is for a warm-up, so that the owner counts no hit.
     #[prost(bool, tag = "7")]
     pub is_warmup: bool,
+    /// Segments of small files, sent instead of `content`. The worker sends those that it has, each
+    /// with its `item`, and then a frame without a bulk.
+    #[prost(message, repeated, tag = "8")]
+    pub batch: ::prost::alloc::vec::Vec<SegmentId>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CopyHit {
+pub struct SegmentId {
     #[prost(bytes = "bytes", tag = "1")]
     pub content: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "2")]
@@ -367,6 +379,8 @@ pub struct Put {
     /// See `Data.public`.
     #[prost(bool, tag = "9")]
     pub is_public: bool,
+    #[prost(message, optional, tag = "10")]
+    pub pin: ::core::option::Option<PinMark>,
 }
 /// Asks a directory's owner whether the store has let an identity use that directory, or tells it
 /// so (decision 0065). The reply is a Data frame without a bulk.
@@ -659,6 +673,9 @@ pub struct Manage {
     pub size: u64,
     #[prost(message, optional, tag = "6")]
     pub place: ::core::option::Option<Place>,
+    /// For PIN.
+    #[prost(message, optional, tag = "7")]
+    pub pin: ::core::option::Option<PinMark>,
 }
 /// Nested message and enum types in `Manage`.
 pub mod manage {
@@ -713,6 +730,12 @@ pub mod manage {
             }
         }
     }
+}
+/// Unpins the segments of a pin that its round has not marked. The reply is CacheStats.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Release {
+    #[prost(message, optional, tag = "1")]
+    pub pin: ::core::option::Option<PinMark>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Managed {
@@ -877,6 +900,8 @@ pub enum Via {
     /// Makes a copy only if the worker was asked for the range before.
     CopyIfRepeated = 3,
     Copy = 4,
+    /// Makes a copy only in room that nobody is using.
+    CopyIfRoom = 5,
 }
 impl Via {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -890,6 +915,7 @@ impl Via {
             Self::OwnerOrRing => "VIA_OWNER_OR_RING",
             Self::CopyIfRepeated => "VIA_COPY_IF_REPEATED",
             Self::Copy => "VIA_COPY",
+            Self::CopyIfRoom => "VIA_COPY_IF_ROOM",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -900,6 +926,7 @@ impl Via {
             "VIA_OWNER_OR_RING" => Some(Self::OwnerOrRing),
             "VIA_COPY_IF_REPEATED" => Some(Self::CopyIfRepeated),
             "VIA_COPY" => Some(Self::Copy),
+            "VIA_COPY_IF_ROOM" => Some(Self::CopyIfRoom),
             _ => None,
         }
     }

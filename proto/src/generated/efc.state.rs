@@ -34,6 +34,9 @@ pub struct Checkpoint {
     /// The kernel was told to send no more OPEN requests.
     #[prost(bool, tag = "12")]
     pub has_ended_opens: bool,
+    /// The Unix time until which the kernel may keep lent names.
+    #[prost(uint64, tag = "13")]
+    pub lent_until_us: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Inode {

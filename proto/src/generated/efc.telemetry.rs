@@ -389,7 +389,23 @@ pub struct OrderResult {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Ack {}
-/// A warm-up, or a walk that only measures how much of a dataset is cached.
+/// A file or a directory for a job or a pin.
+#[derive(serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Target {
+    /// The name of a dataset, or else the URL of a source.
+    #[prost(string, tag = "1")]
+    pub dataset: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub snapshot: ::prost::alloc::string::String,
+    /// For a URL, its efc_common::source::SourceSpec.
+    #[prost(string, tag = "4")]
+    pub source_json: ::prost::alloc::string::String,
+}
+/// A warm-up, a round that loads what a pin lacks, or a walk that only measures what is cached.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Job {
     /// The job's start time. 0 requests a new id from the master.
@@ -415,6 +431,24 @@ pub struct Job {
     /// The process that runs the job. Set by the master.
     #[prost(string, tag = "10")]
     pub owner: ::prost::alloc::string::String,
+    /// See Target.
+    #[prost(string, tag = "11")]
+    pub snapshot: ::prost::alloc::string::String,
+    /// See Target.
+    #[prost(string, tag = "12")]
+    pub source_json: ::prost::alloc::string::String,
+    /// How many workers should hold each block. 0 stands for 1.
+    #[prost(uint32, tag = "13")]
+    pub replicas: u32,
+    /// Set for the round of a pin.
+    #[prost(message, optional, tag = "14")]
+    pub pin: ::core::option::Option<super::data::PinMark>,
+    /// How often the masters have given the job to a process. 0 if a command runs it by itself.
+    #[prost(uint32, tag = "15")]
+    pub starts: u32,
+    /// Whether a worker may open `source_json` with its own credentials.
+    #[prost(bool, tag = "16")]
+    pub may_use_worker: bool,
 }
 /// Nested message and enum types in `Job`.
 pub mod job {

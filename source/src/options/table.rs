@@ -125,7 +125,7 @@ pub const OPTIONS: &[MountOption] = &[
         "time after which a read fails with EIO, except on a hard NFS mount (default 150s)",
     ),
     live("log_level", "FILTER", "log filter, overriding --log-level (write a comma as \\,)"),
-    o("threads", "N", "threads that handle kernel requests (default: cores, 2 to 16)"),
+    o("threads", "N", "threads that handle kernel requests (default: cores, 2 to 16, and more on a large host)"),
     o(
         "subpath",
         "DIR",

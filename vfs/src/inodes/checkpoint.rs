@@ -3,12 +3,14 @@
 //! The kernel keeps using its node ids, so each id must refer to the same file in the new process.
 //! `proto/efc/state.proto` defines the format.
 
+use super::known::{LENT_FOR, REPLY_DELAY_MAX};
 use super::table::PAGE_SLOTS;
 use super::{Dentry, Inode, InodeMode, LOST, Namespace, OWN_NUMBER, ROOT_ID, SHARDS, STALE};
 use crate::journal::{BATCH_IDS, Batched};
 use crate::validity::Stamp;
 use bytes::Bytes;
 use efc_common::node::Node;
+use efc_common::units::now_us;
 use efc_common::{Error, Kind, Result};
 use efc_proto::{convert, state};
 use std::collections::{BTreeSet, HashMap};
@@ -17,6 +19,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const FORMAT: u32 = 2;
+/// How long after a reply the kernel may still have the name that it lends.
+const LENT_MAX: Duration = LENT_FOR.saturating_add(REPLY_DELAY_MAX);
 // A batch is one page of each shard.
 const _: () = assert!(BATCH_IDS == SHARDS * PAGE_SLOTS);
 
@@ -88,6 +92,20 @@ impl Namespace {
         }
     }
 
+    /// Records that the kernel is being lent a name. Commit the journal before the reply.
+    pub fn record_lending(&self) {
+        let until_us = now_us() + LENT_MAX.as_micros() as u64;
+        self.lent_until_us.fetch_max(until_us, Ordering::SeqCst);
+        if let Some(journal) = &self.journal {
+            journal.lent(until_us);
+        }
+    }
+
+    /// Returns how much longer the kernel may keep any lent name, including a predecessor's.
+    pub fn lent_for(&self) -> Duration {
+        Duration::from_micros(self.lent_until_us.load(Ordering::SeqCst).saturating_sub(now_us())).min(LENT_MAX)
+    }
+
     /// Returns a checkpoint of all inodes. The namespace must not change during the call.
     pub fn checkpoint(&self) -> state::Checkpoint {
         self.checkpoint_of(&self.all())
@@ -101,6 +119,7 @@ impl Namespace {
     fn checkpoint_of(&self, nodes: &[Arc<Inode>]) -> state::Checkpoint {
         state::Checkpoint {
             format: FORMAT,
+            lent_until_us: self.lent_until_us.load(Ordering::SeqCst),
             next_id: self.next_id.load(Ordering::Relaxed),
             inodes: nodes.iter().map(|i| wire(i)).collect(),
             absent: absent_names(nodes),
@@ -141,6 +160,7 @@ impl Namespace {
             return Err(corrupt("no root"));
         }
         let ns = Namespace::empty(c.next_id, nodes);
+        ns.lent_until_us.store(c.lent_until_us, Ordering::SeqCst);
         // Restore in id order, so that a name with several versions resolves to the newest one.
         for saved in &c.inodes {
             let Some(inode) = known.get(&saved.id) else { continue };

@@ -6,9 +6,11 @@ use super::{known, times};
 use crate::validity::{Floor, Stamp};
 use bytes::Bytes;
 use efc_common::lease::DirKey;
+use efc_common::node::Time;
 use parking_lot::Mutex;
 use std::sync::Weak;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+use tokio::time::Instant;
 
 /// The additional state of a directory's inode.
 #[derive(Debug, Default)]
@@ -20,6 +22,10 @@ pub struct DirState {
     entered: Mutex<(u64, u32, Floor)>,
     /// The number of lookups at the origin since the directory last changed.
     pub(super) lookups: AtomicU32,
+    /// The number of subdirectories that have had a first lookup at the origin.
+    visits: AtomicU32,
+    /// A listing, by when it was requested, and the ctime that the directory had before that.
+    ctime_of_listing: Mutex<Option<Box<(Instant, Time)>>>,
     /// The highest limit at which a listing was given up, since the last one that succeeded.
     pub entries_min: AtomicU32,
     /// The floor of the listing and of the results of lookups.
@@ -33,6 +39,9 @@ pub struct DirState {
     pub confirmed: Mutex<Option<Box<Stamp>>>,
     /// Whether an application has read the directory's names.
     pub was_listed: AtomicBool,
+    /// The last READDIR position whose attributes a lookup has fetched ahead in vain, since a
+    /// program began to read the names.
+    pub failed_ahead: AtomicU64,
     /// The directory's lease key, with the locator from which it was derived.
     pub lease_key: Mutex<Option<(Bytes, DirKey)>>,
 }
@@ -57,6 +66,21 @@ impl DirState {
     /// Counts a lookup at the origin, and returns how many there have been since the last change.
     pub fn count_lookup(&self) -> u32 {
         self.lookups.fetch_add(1, Relaxed).wrapping_add(1)
+    }
+
+    /// Counts a subdirectory's first lookup at the origin, and returns how many there have been.
+    pub fn count_visit(&self) -> u32 {
+        self.visits.fetch_add(1, Relaxed).wrapping_add(1)
+    }
+
+    /// Returns a ctime that the directory had before the listing that was requested at `listed`.
+    /// The `ctime` that was requested at `seen` will do, and is then kept, unless it is too recent.
+    pub fn ctime_before(&self, listed: Instant, ctime: Time, seen: Instant) -> Option<Time> {
+        let mut kept = self.ctime_of_listing.lock();
+        if seen <= listed {
+            *kept = Some(Box::new((listed, ctime)));
+        }
+        kept.as_deref().filter(|(of, _)| *of == listed).map(|(_, ctime)| *ctime)
     }
 
     /// Like [`DirState::changed`], but also outdates the attributes that are being fetched. Call

@@ -8,10 +8,13 @@
 //! 2. The kernel locks the directory for a CREATE, and the CREATE waits for the recall to finish.
 //! 3. The recall expires the directory's entries, and waits for the lock.
 //!
-//! A read-write mount with leases therefore does not let the kernel cache names. This cache answers
-//! the resulting lookups without a request to the origin. Read-only mounts and mounts without
-//! leases do let the kernel cache names, and expire them one by one. This cache tells those mounts
-//! which absent names to expire, and holds the names that not every user may see (see `users.rs`).
+//! A read-write mount with leases therefore never expires names, and this cache answers the lookups
+//! without a request to the origin. It only *lends* the kernel the subdirectories of a directory
+//! through which many paths lead. They time out within a second, for which a recall waits.
+//!
+//! Read-only mounts and mounts without leases let the kernel cache all names, and expire them one
+//! by one. This cache tells those mounts which absent names to expire, and holds the names that not
+//! every user may see (see `users.rs`).
 //!
 //! The kernel *renews* a name that it already knows without the directory's lock, whenever the
 //! calling thread next runs (`fuse_dentry_revalidate` in `fs/fuse/dir.c`). That can undo an expiry
@@ -43,6 +46,13 @@ pub const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// How long after a recall a directory gives no lifetime that the next one would have to wait for.
 const RECALL_PAUSE: Duration = Duration::from_secs(5);
 
+/// The longest lifetime of a lent name.
+pub(super) const LENT_FOR: Duration = Duration::from_secs(1);
+/// A directory lends names once its subdirectories have had this many lookups in one generation.
+const LOOKUPS_BEFORE_LENDING: u16 = 1000;
+/// How long a directory lends no names after a recall has had to wait for them.
+const LENDING_PAUSE: Duration = Duration::from_secs(60);
+
 /// The next generation number. It is global, so that an inode that moves to another directory
 /// cannot match the generation there. Zero means that nothing is cached.
 static NEXT_GENERATION: AtomicU32 = AtomicU32::new(1);
@@ -52,6 +62,8 @@ static NEXT_GENERATION: AtomicU32 = AtomicU32::new(1);
 #[derive(Debug, Default)]
 pub(super) struct KnownNames {
     generation: u32,
+    /// The lookups of subdirectories that the generation has answered.
+    passages: u16,
     /// The stamp that all results of the generation share, because an inode has no room for
     /// another.
     begun: Option<Stamp>,
@@ -104,6 +116,7 @@ impl KnownNames {
         if !self.begun.is_some_and(Stamp::is_fresh) {
             self.generation = NEXT_GENERATION.fetch_add(1, Ordering::Relaxed).max(1);
             self.begun = Some(Stamp::now(ttl));
+            self.passages = 0;
             self.absent = HashSet::new();
             self.all = None;
         }
@@ -246,6 +259,32 @@ impl super::DirState {
             known.note_renewal(lifetime);
         }
         is_quiet
+    }
+
+    /// Counts a lookup of a subdirectory, and returns for how much of `valid` its name is lent.
+    pub fn lend(&self, valid: Duration, ttl: Duration, is_paused: impl FnOnce() -> bool) -> Duration {
+        let mut known = self.known.lock();
+        known.current(ttl);
+        known.passages = known.passages.saturating_add(1);
+        if known.passages < LOOKUPS_BEFORE_LENDING || known.recalled.age() < LENDING_PAUSE || is_paused() {
+            return Duration::ZERO;
+        }
+        let lifetime = valid.min(LENT_FOR);
+        known.note_renewal(lifetime);
+        lifetime
+    }
+
+    /// Returns how much longer the kernel may keep the lent names. If there are any, no others are
+    /// lent for a while.
+    pub fn recall_lent(&self) -> Duration {
+        if self.renewing().is_zero() { Duration::ZERO } else { self.begin_recall() }
+    }
+
+    /// Records that a name has moved here from `other`. It keeps the lifetime that it has had.
+    pub fn take_lent(&self, other: &super::DirState) {
+        let until = other.known.lock().renewed_until;
+        let mut known = self.known.lock();
+        known.renewed_until = known.renewed_until.max(until);
     }
 
     /// Returns how much longer the kernel may take to apply the renewals so far.

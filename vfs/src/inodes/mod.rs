@@ -316,6 +316,8 @@ pub struct Namespace {
     /// Each [`ActiveState`] of a packed inode has a clone.
     active: Arc<()>,
     promises: AtomicU64,
+    /// See [`state::Checkpoint::lent_until_us`](efc_proto::state::Checkpoint::lent_until_us).
+    lent_until_us: AtomicU64,
     journal: Option<Arc<Journal>>,
 }
 
@@ -340,6 +342,7 @@ impl Namespace {
             inode_bytes: AtomicU64::new(0),
             active: Arc::default(),
             promises: AtomicU64::new(0),
+            lent_until_us: AtomicU64::new(0),
             journal: None,
         }
     }

@@ -187,6 +187,26 @@ impl Vfs {
         &self.shared.reads.reader
     }
 
+    /// Returns the name and the rate limits of each volume for which calls are waiting.
+    pub fn volume_limits_in_the_way(&self) -> Vec<(String, efc_common::throttle::Rates)> {
+        self.shared.quota.volumes.as_ref().map_or_default(|volumes| volumes.limits_in_the_way())
+    }
+
+    /// Returns the version of a file that the workers could cache, unless only this mount has it.
+    pub fn stored_file(&self, node: u64) -> Option<efc_client::peers::FileRef> {
+        let inode = self.shared.inode(node).ok().filter(|inode| inode.kind == efc_common::node::FileKind::File)?;
+        Some(self.shared.source.file(&inode)).filter(|file| !self.shared.source.is_placeholder(&file.version))
+    }
+
+    /// Waits until the volume of `node` allows the `bytes` that a user's warm-up has fetched.
+    pub async fn pay_for_warm_up(&self, node: u64, bytes: u64) {
+        if let Some(volume) =
+            self.shared.inode(node).ok().and_then(|inode| self.shared.quota.volume_with_io_limits(&inode))
+        {
+            volume.throttle(bytes).await;
+        }
+    }
+
     /// Returns why the latest misses were not prefetched, if anything is in the way.
     pub fn prefetch_obstacle(&self) -> Option<Obstacle> {
         self.shared.reads.prefetcher.obstacle()

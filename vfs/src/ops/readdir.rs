@@ -15,11 +15,12 @@ use crate::{DirPage, EntryOut, NodeAttr, OpenOut, attr};
 use bytes::Bytes;
 use efc_backend::ListPage;
 use efc_catalog::WHOLE_MAX;
-use efc_common::node::FileKind;
+use efc_common::node::{FileKind, Time};
 use efc_common::own_names::is_own_name;
 use efc_common::{Error, Kind, Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tokio::time::Instant;
 
 /// The number of directory offsets that `.` and `..` occupy before the entries (see
 /// [`Listing::after`]).
@@ -99,17 +100,38 @@ impl FsCore {
         let known = dir.current();
         let begun = freshness.stamp().asked;
         let open = self.read_dir(dir, 0, None, freshness).await?;
+        let Some(state) = dir.dir.as_ref().filter(|_| self.leasing.asks_at_open) else { return Ok(open) };
         let listed = open.listing.stamp().asked;
-        if !self.leasing.asks_at_open || listed >= begun {
+        let own = (known.attr.ctime, known.stamp.asked);
+        // A listing that was fetched ahead is older than the inode, but not than its parent's.
+        let mut seen = [Some(own), self.ctime_in_parent(dir)].into_iter().flatten();
+        let before = seen.find_map(|(ctime, at)| state.ctime_before(listed, ctime, at));
+        if listed >= begun {
             return Ok(open);
         }
-        // The known ctime vouches only for a listing that was made after it was seen.
-        if listed >= known.stamp.asked && self.source.getattr(&known.locator).await?.attr.ctime == known.attr.ctime {
-            return Ok(open);
+        let mut latest = own;
+        if let Some(before) = before {
+            let asked = freshness.stamp().asked;
+            let ctime = self.source.getattr(&known.locator).await?.attr.ctime;
+            latest = (ctime, asked);
+            if ctime == before {
+                return Ok(open);
+            }
         }
         self.meta.invalidate(dir, Outdated::Names);
         self.meta.invalidate(dir, Outdated::Attributes);
-        self.read_dir(dir, 0, None, freshness).await
+        let open = self.read_dir(dir, 0, None, freshness).await?;
+        let (ctime, seen) = latest;
+        state.ctime_before(open.listing.stamp().asked, ctime, seen);
+        Ok(open)
+    }
+
+    /// Returns the ctime of `dir` in its parent's listing, and when that was requested.
+    fn ctime_in_parent(&self, dir: &Inode) -> Option<(Time, Instant)> {
+        let at = dir.dentry()?;
+        let listing = self.directories.cache.get(&at.parent.locator())?.listing;
+        let entry = listing.find(&at.name).filter(|entry| entry.node.locator == dir.locator())?;
+        Some((entry.node.attr.ctime, listing.stamp().asked))
     }
 
     /// Fetches the entries for a read at `offset`. `earlier` is what the handle has had so far.
@@ -178,6 +200,9 @@ impl FsCore {
         }
         if let Some(state) = &dir.dir {
             state.was_listed.store(true, Ordering::Relaxed);
+            if offset == 0 {
+                state.failed_ahead.store(0, Ordering::Relaxed);
+            }
         }
         let parent = dir.dentry().map_or(dir.number(), |d| d.parent.number());
         // `.` and `..` carry only an inode number and a type. Node id 0 keeps the kernel from

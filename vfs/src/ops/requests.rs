@@ -30,6 +30,7 @@ use efc_common::lease::Mode;
 use efc_common::node::FileKind;
 use efc_common::user::Actor;
 use efc_common::{Error, Kind};
+use futures::future::{OptionFuture, join};
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
@@ -85,7 +86,9 @@ impl Vfs {
                 return Ok(peeked);
             }
             let guards = s.meta.guard_lookup(&dir, &name).await?;
-            let mut found = s.meta.look_up(&dir, &name, &guards).await?;
+            let (found, ()) =
+                futures::join!(s.meta.look_up(&dir, &name, &guards), s.meta.renew_acls(thread, &dir, &guards));
+            let mut found = found?;
             s.leasing.guard_link(&guards, found.node.as_ref()).await;
             if !guards.is_uncached() && !s.leasing.is_newest(&dir, &name, found.node.as_ref(), found.stamp) {
                 found = s.directories.find_at_origin(&dir, &name, guards.freshness).await?;
@@ -412,9 +415,11 @@ impl Vfs {
         let call = ReadCall { thread: by.pid, begun: Instant::now(), resent: by.resent };
         let s = &self.shared;
         s.with_inode(node, |inode| match (inode.kind, s.quota.volume_with_io_limits(&inode)) {
-            (FileKind::File, None) => s.read((call, to), inode, fh, at),
-            (FileKind::File, Some(volume)) => Answer::later(s, Some(Call::new("read", node)), |s| async move {
-                volume.throttle(inode.size().saturating_sub(at.offset).min(at.size.into())).await;
+            (FileKind::File, None) if !s.source.peers().is_rate_limited() => s.read((call, to), inode, fh, at),
+            (FileKind::File, volume) => Answer::later(s, Some(Call::new("read", node)), |s| async move {
+                let bytes = inode.size().saturating_sub(at.offset).min(at.size.into());
+                let of_volume = OptionFuture::from(volume.as_ref().map(|volume| volume.throttle(bytes)));
+                join(of_volume, s.source.admit_read(bytes)).await;
                 s.read((call, to), inode, fh, at).held().await
             }),
             (FileKind::Directory, _) => Answer::failed(Error::new(Kind::IsADirectory, "cannot read a directory")),

@@ -340,7 +340,8 @@ impl FsCore {
         let is_writable = origin.tree.is_some() || origin.spec.kind.is_object_store();
         let may_change = is_writable && config.consistency != Consistency::Immutable && !source.is_index();
         let unread = UnreadFiles::new(!config.read_write && may_change);
-        let meta = part!(Metadata { ownership: config.ownership.clone(), is_close_to_open, acls, links, unread }
+        let ownership = config.ownership.clone();
+        let meta = part!(Metadata { ownership, is_close_to_open, acls, lending: Default::default(), links, unread }
             uses namespace, source, files, directories, ttl, tasks, writes, leasing, handover, kernel);
         let silly = part!(SillyDirs { state: Default::default(), unordered: origin.tree.clone() }
             uses namespace, source, files, ttl, handover);

@@ -46,6 +46,8 @@ pub enum Miss {
     Prefetched,
     /// The worker had fetched the data before, but no longer had it.
     Evicted,
+    /// A command had evicted the data.
+    Removed,
     /// The worker that owns the data is unreachable or has left the ring.
     OwnerDown(WorkerId),
     /// No worker could serve the read, so the mount read directly from the origin.

@@ -122,6 +122,7 @@ impl<'a> Fetch<'a> {
                 stages.origin_us += at_worker;
                 self.missed(match chunk {
                     Chunk { prefetched: true, .. } => Miss::Prefetched,
+                    Chunk { was_removed: true, .. } => Miss::Removed,
                     Chunk { refetched: true, .. } => Miss::Evicted,
                     _ => Miss::First,
                 });
@@ -134,7 +135,7 @@ impl<'a> Fetch<'a> {
     fn missed(&mut self, reason: Miss) {
         self.trace.tier = ReadTier::Origin;
         self.trace.miss.get_or_insert_with(|| match reason {
-            Miss::Evicted | Miss::Prefetched => reason,
+            Miss::Evicted | Miss::Removed | Miss::Prefetched => reason,
             _ => self.source.peers().unreachable_owner(self.trace.key).map_or(reason, Miss::OwnerDown),
         });
     }

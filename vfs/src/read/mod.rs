@@ -23,10 +23,11 @@ use crate::inodes::ends::{FINGERPRINT_BYTES, Fingerprint};
 use crate::streams::{PART_BYTES, ReadPlan};
 use activity::{FetchTrace, Miss, ReadCall};
 use bytes::Bytes;
-use efc_client::peers::{Chunk, DirectRead, FileRef, Payload};
+use efc_client::peers::{Chunk, DirectRead, FileRef, Payload, ReadFlags, ReadItem};
 use efc_common::block::split_blocks;
 use efc_common::id::ContentId;
 use efc_common::limit::ByteBudget;
+pub use efc_common::node::TIMESTAMP_GRANULARITY_MAX;
 use efc_common::ring::RingKey;
 use efc_common::task::TaskGroup;
 use efc_common::usage::ReadTier;
@@ -44,9 +45,6 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tracing::debug;
 
-/// An upper bound on the timestamp granularity of an origin, with a margin for scheduling delays.
-/// Linux NFS servers tick every 1 to 10 ms.
-pub const TIMESTAMP_GRANULARITY_MAX: Duration = Duration::from_secs(1);
 /// When the kernel retries a failed read, the retry gets 1/N of the read timeout.
 const RETRY_TIMEOUT_DIVISOR: u32 = 10;
 
@@ -149,6 +147,7 @@ impl Reader {
             ReadPlan::Announced
         } else {
             let readahead = readahead.unwrap_or_else(|| self.config.lock().readahead_bytes);
+            let readahead = readahead.min(self.source.peers().rates().ahead_bytes());
             // Read ahead by at most half of the budget. Otherwise, loading distant parts would
             // evict the parts that are needed next.
             inode.active().streams.lock().plan(range.clone(), size, readahead.min(self.budget.total() / 2))
@@ -156,14 +155,13 @@ impl Reader {
         let bytes = range.end - range.start;
         let reply = |payloads| self.reply(to, inode, &file, range.start, payloads);
         let count = |tier| self.source.activity.served(call.thread, tier, bytes);
-        if range.start == 0 && size <= PART_BYTES && plan != ReadPlan::Announced {
-            self.to_prefetch.lock().remove(&file.content);
-            // The prefetcher may have loaded this small file, and must learn that its prefetch was
-            // used. Only `read` reports that for a part, so make the caller call `read`.
-            if self.parts.get(&(file.content, 0)).is_some() {
-                return (None, ReadPlan::Sequential { ahead: 0..0 });
-            }
+        let is_small_start = range.start == 0 && size <= PART_BYTES && plan != ReadPlan::Announced;
+        if is_small_start {
+            self.cancel_prefetches([file.content]);
         }
+        // The prefetcher may have loaded this small file, and must learn that it was used.
+        let gathered = is_small_start.then(|| self.parts.get(&(file.content, 0))).flatten();
+        let plan = if gathered.is_some() { ReadPlan::Sequential { ahead: 0..0 } } else { plan };
         // The prefetcher can load parts for which no stream has asked.
         let is_loaded = plan == ReadPlan::Random && size > PART_BYTES && first.is_some();
         let plan = if is_loaded { ReadPlan::Sequential { ahead: 0..0 } } else { plan };
@@ -206,6 +204,11 @@ impl Reader {
             self.load(&file, ahead.clone(), call.thread);
         }
         match reply(pieces) {
+            Some(data) if let Some(fetch) = gathered.as_ref().and_then(|part| part.trace.get()) => {
+                on_served(Some(fetch));
+                self.source.activity.waited(call, inode, range, Some(fetch.clone()));
+                (Some(data), plan)
+            }
             Some(data) => {
                 count(ReadTier::Client);
                 if plan != ReadPlan::Announced {
@@ -421,26 +424,36 @@ impl Reader {
 
     /// Loads those of the predicted `files` that the workers have, and that are still unread when
     /// they arrive. No read waits for this, so a slow worker delays nobody.
-    async fn gather(&self, files: &[FileRef], thread: u32) {
+    async fn gather(&self, mut files: Vec<&FileRef>, thread: u32) {
+        files.retain(|file| self.to_prefetch.lock().contains(&file.content));
         let _in_flight = self.parts.reserve(files.iter().map(|file| file.size).sum()).await;
-        let take = |at: usize, chunks: Vec<Chunk>| {
-            let file = &files[at];
-            let mut to_prefetch = self.to_prefetch.lock();
-            let part = to_prefetch
-                .take(&file.content)
-                .and_then(|content| self.parts.try_insert((content, 0), file.size, None));
-            let Some(part) = part else { return };
-            let mut fetch = Fetch::new(&self.source, file, 0..file.size, thread);
-            let chunks = chunks.into_iter().flat_map(|chunk| chunk.try_map(|bytes| Ok(Payload::Buffer(bytes))));
-            let pieces = chunks.map(|chunk| fetch.take_chunk(chunk, None)).collect();
-            part.trace.get_or_init(|| fetch.trace.clone());
-            part.complete(pieces);
-            self.parts.notify_loaded();
-        };
-        self.source.peers().gather(files, take).await;
+        let items = files.iter().map(|file| ReadItem { file: (*file).clone(), range: 0..file.size }).collect();
+        let mut answers = self.source.peers().read_many(items, ReadFlags { cached_only: true });
+        while let Some((at, answer)) = answers.next().await {
+            if let Ok(chunks) = answer {
+                self.keep_gathered(files[at], chunks, thread);
+            }
+        }
+    }
+
+    fn keep_gathered(&self, file: &FileRef, chunks: Vec<Chunk>, thread: u32) {
         let mut to_prefetch = self.to_prefetch.lock();
-        for file in files {
-            to_prefetch.remove(&file.content);
+        let part =
+            to_prefetch.take(&file.content).and_then(|content| self.parts.try_insert((content, 0), file.size, None));
+        let Some(part) = part else { return };
+        let mut fetch = Fetch::new(&self.source, file, 0..file.size, thread);
+        let chunks = chunks.into_iter().flat_map(|chunk| chunk.try_map(|bytes| Ok(Payload::Buffer(bytes))));
+        let pieces = chunks.map(|chunk| fetch.take_chunk(chunk, None)).collect();
+        part.trace.get_or_init(|| fetch.trace.clone());
+        part.complete(pieces);
+        self.parts.notify_loaded();
+    }
+
+    /// Keeps the prefetcher from loading these small files from now on.
+    fn cancel_prefetches(&self, files: impl IntoIterator<Item = ContentId>) {
+        let mut to_prefetch = self.to_prefetch.lock();
+        for content in files {
+            to_prefetch.remove(&content);
         }
     }
 }

@@ -24,6 +24,9 @@ use tokio::sync::{Notify, watch};
 /// A file's parts expire if none of them has been used during a whole interval of this length.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The least that a part takes of the budget, because its bookkeeping needs memory too.
+const PART_BYTES_MIN: u64 = 2048;
+
 /// Identifies a part by the file version and the offset of its first byte.
 pub(super) type PartKey = (ContentId, u64);
 
@@ -167,7 +170,7 @@ impl Parts {
             return None;
         }
         let hold = loop {
-            match self.budget.try_reserve(len) {
+            match self.budget.try_reserve(len.max(PART_BYTES_MIN)) {
                 Some(hold) => break hold,
                 None if table.evict_oldest() => {}
                 None => return None,

@@ -18,6 +18,7 @@ use efc_common::acl::Acls;
 use efc_common::id::SourceId;
 use efc_common::metrics::counter;
 use efc_common::node::{Entry, Node};
+use efc_common::throttle::{Rates, Throttle};
 use efc_common::{Error, Kind, Result};
 use efc_proto::data::Place;
 use futures::TryStreamExt;
@@ -67,6 +68,8 @@ pub struct DataSource {
     capacity: Capacity,
     users: Users,
     changes: Option<Arc<dyn ChangeLog>>,
+    /// Limits what programs read. That of `peers` has the same rates, and limits what is fetched.
+    reads: Throttle,
 }
 
 impl DataSource {
@@ -78,6 +81,7 @@ impl DataSource {
             users: Users::unchecked(backend.clone()),
             catalog: Catalog::shared(backend.clone(), &peers, workers_only),
             changes: None,
+            reads: Throttle::new(peers.rates()),
             origin: peers.origin(),
             backend,
             peers,
@@ -95,6 +99,31 @@ impl DataSource {
     /// Returns whether `version` stands for local content, which no worker can read.
     pub fn is_placeholder(&self, version: &Bytes) -> bool {
         self.changes.as_ref().is_some_and(|changes| changes.is_placeholder(version))
+    }
+
+    /// Changes the source's rate limits, also for the calls that are waiting.
+    pub fn set_rates(&self, rates: Rates) {
+        for throttle in [&self.reads].into_iter().chain(self.peers.throttle()) {
+            throttle.set(rates);
+        }
+    }
+
+    /// Waits until a program may read `bytes`, wherever they come from.
+    pub(crate) async fn admit_read(&self, bytes: u64) {
+        futures::future::join(self.reads.take(1, bytes), self.await_debts()).await;
+    }
+
+    /// Waits until the rate limits allow all that has been fetched.
+    pub(crate) async fn await_debts(&self) {
+        if let Some(throttle) = self.peers.throttle() {
+            throttle.take(0, 0).await;
+        }
+    }
+
+    /// Returns the rate limits, if calls are waiting for them.
+    pub fn limit_in_the_way(&self) -> Option<Rates> {
+        let mut throttles = [&self.reads].into_iter().chain(self.peers.throttle());
+        throttles.any(Throttle::is_holding_back).then(|| self.reads.rates())
     }
 
     /// Returns what the origin allows its users.
@@ -173,6 +202,7 @@ impl DataSource {
             size: now.attr.size,
             reader,
             place,
+            pin: None,
         }
     }
 

@@ -37,6 +37,8 @@ pub(crate) struct Tally {
     reported: u64,
     /// What other mounts have read.
     pub(crate) others: u64,
+    /// `reported` and `others` at the first answer.
+    first: Option<(u64, u64)>,
 }
 
 impl Tally {
@@ -50,6 +52,13 @@ impl Tally {
     pub(crate) fn answered(&mut self, total: u64) {
         // A lying worker must not cause an overflow.
         self.others = self.others.max(total.min(u64::MAX / 4).saturating_sub(self.reported));
+        self.first.get_or_insert((self.reported, self.others));
+    }
+
+    /// Estimates how many mounts are reading the set now. Earlier epochs and jobs do not count.
+    pub(crate) fn readers(&self) -> f64 {
+        let Some((reported, others)) = self.first else { return 1.0 };
+        1.0 + (self.others - others) as f64 / (self.reported - reported).max(1) as f64
     }
 }
 
@@ -85,6 +94,9 @@ mod tests {
         let reports = Vec::from_iter((0..=1_000_000).filter_map(|own| tally.take_report(own, 4)));
         assert!(reports.len() < 100 && reports.iter().sum::<u64>() == tally.reported && tally.reported > 880_000);
         tally.answered(tally.reported + 7);
-        assert_eq!(tally.others, 7);
+        assert_eq!((tally.others, tally.readers()), (7, 1.0));
+        let news = tally.take_report(2_000_000, 4).expect("a report");
+        tally.answered(tally.reported + 7 + 3 * news);
+        assert_eq!(tally.readers(), 4.0);
     }
 }

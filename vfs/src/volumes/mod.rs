@@ -26,9 +26,9 @@ pub mod origin;
 use bytes::Bytes;
 use efc_client::master::MasterClient;
 use efc_common::amount::{Amount, IoLimits};
-use efc_common::limit::RateLimit;
 use efc_common::source::SourceSpec;
 use efc_common::task::TaskGroup;
+use efc_common::throttle::{Rates, Throttle};
 use efc_common::{Error, Kind, Result};
 use efc_proto::control::volume_allowance::Verdict;
 use efc_proto::control::{self, UseVolumesRequest, VolumeAllowance, VolumeUse};
@@ -102,8 +102,7 @@ pub struct VolumeAccount {
     used: Mutex<Amount>,
     /// Whether the usage was queried recently, so that the next report should update it.
     is_watched: AtomicBool,
-    bandwidth: RateLimit,
-    request_rate: RateLimit,
+    throttle: Throttle,
     /// The read-ahead size in bytes, or 0 for the mount's default.
     readahead: AtomicU64,
 }
@@ -233,6 +232,13 @@ impl Volumes {
             found = table.by_path.get(&path);
         }
         found.cloned()
+    }
+
+    /// Returns the name and the rate limits of each volume for which calls are waiting.
+    pub fn limits_in_the_way(&self) -> Vec<(String, Rates)> {
+        let table = self.table.read();
+        let slow = table.by_path.values().filter(|volume| volume.throttle.is_holding_back());
+        slow.map(|volume| (volume.name.clone(), volume.throttle.rates())).collect()
     }
 
     /// Like [`Volumes::at`], but only returns a volume that sets rate limits or a read-ahead size.
@@ -498,8 +504,7 @@ impl VolumeIndex {
             limit: Mutex::default(),
             used: Mutex::default(),
             is_watched: AtomicBool::new(false),
-            bandwidth: RateLimit::new(0),
-            request_rate: RateLimit::new(0),
+            throttle: Throttle::new(Rates::default()),
             readahead: AtomicU64::new(0),
         })
     }
@@ -514,14 +519,13 @@ impl VolumeAccount {
     /// Applies new I/O limits, which also affect waiting requests. Returns whether any limit is
     /// set.
     fn set_io_limits(&self, limits: IoLimits) -> bool {
-        self.bandwidth.set(limits.bandwidth);
-        self.request_rate.set(limits.request_rate);
+        self.throttle.set(Rates { requests: limits.request_rate, bytes: limits.bandwidth });
         self.readahead.store(limits.readahead, Relaxed);
         self.has_io_limits()
     }
 
     fn has_io_limits(&self) -> bool {
-        self.readahead().is_some() || self.bandwidth.rate() != 0 || self.request_rate.rate() != 0
+        self.readahead().is_some() || self.throttle.rates().is_limited()
     }
 
     /// Returns the read-ahead size in bytes, if the volume sets one.
@@ -531,13 +535,12 @@ impl VolumeAccount {
 
     /// Waits until `bytes` may be read or written.
     pub async fn throttle(&self, bytes: u64) {
-        self.request_rate.take(1).await;
-        self.bandwidth.take(bytes).await;
+        self.throttle.take(1, bytes).await;
     }
 
     /// Counts `bytes` that were fetched for the volume, but that no read has counted.
     pub fn charge(&self, bytes: u64) {
-        self.bandwidth.owe(bytes);
+        self.throttle.owe(0, bytes);
     }
 
     fn try_reserve(&self, wants: Amount) -> bool {

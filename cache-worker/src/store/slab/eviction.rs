@@ -201,11 +201,13 @@ impl Slab {
         let c = Candidate { full, ..r.candidate() };
         if !r.admitted {
             s.policy.seen(c);
-            if !s.policy.admit(c) && !r.pinned {
+            if !s.policy.admit(c) && r.pin.is_none() {
                 return Err(BypassReason::NotAdmitted);
             }
         }
-        while s.resident + bytes > limit || s.map.len() >= SLOTS_MAX as usize || !r.pinned && s.policy.exceeds_limit(c)
+        while s.resident + bytes > limit
+            || s.map.len() >= SLOTS_MAX as usize
+            || r.pin.is_none() && s.policy.exceeds_limit(c)
         {
             if !self.evict_one(s, c, can_evict, evicted) {
                 return Err(BypassReason::Busy);

@@ -11,6 +11,7 @@ use super::super::table::{candidate, cost};
 use super::{SLOTS_MAX, Slab};
 use efc_common::block::{GRANULES_PER_SEGMENT, SEGMENT_BYTES};
 use efc_common::id::SegmentKey;
+use efc_common::policy::PinMark;
 use std::io::IoSlice;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -29,7 +30,7 @@ pub(in super::super) struct PutRequest<'a> {
     pub(in super::super) pieces: &'a [&'a [u8]],
     pub(in super::super) len: u32,
     pub(in super::super) sums: &'a [u32],
-    pub(in super::super) pinned: bool,
+    pub(in super::super) pin: Option<PinMark>,
     pub(in super::super) expires_ms: u64,
     /// See [`SlabEntry::secret`].
     pub(in super::super) secret: u32,
@@ -61,7 +62,7 @@ impl<'a> PutRequest<'a> {
             pieces,
             len: entry.len,
             sums: entry.sums(),
-            pinned: false,
+            pin: None,
             expires_ms: entry.expires_ms,
             secret: entry.secret,
             label: entry.label,
@@ -77,14 +78,15 @@ impl<'a> PutRequest<'a> {
     }
 
     pub(super) fn record(&self, generation: u64, encrypted: bool) -> IndexRecord {
-        let PutRequest { key, len, pinned, expires_ms, secret, label, .. } = *self;
+        let PutRequest { key, len, pin, expires_ms, secret, label, .. } = *self;
         let is_copy = self.copy.is_some();
         let mut sums = [0; GRANULES_PER_SEGMENT];
         sums[..self.sums.len()].copy_from_slice(self.sums);
         IndexRecord {
             key,
             len,
-            pinned,
+            pinned: pin.is_some(),
+            pin_tag: pin.unwrap_or_default().tag,
             encrypted,
             is_copy,
             is_backed: false,
@@ -129,8 +131,8 @@ impl Slab {
         let claimed = self.claim(r, can_evict, &mut evicted);
         self.counters.removed(self.shared.tier, Removal::Capacity, evicted);
         if let Some(existing) = claimed? {
-            if r.pinned {
-                self.pin(&r.key, true);
+            if r.pin.is_some() {
+                self.pin(&r.key, r.pin);
             }
             return Ok(existing);
         }
@@ -194,11 +196,10 @@ impl Slab {
         let mut slices: Vec<IoSlice<'_>> = pieces.iter().map(|p| IoSlice::new(p)).collect();
         let mut rest = &mut slices[..];
         let _appending = self.shared.appender_for(slot).map(|appender| appender.next(slot));
-        let mut at = self.shared.offset(slot);
+        let (file, mut at) = self.shared.place(slot);
         if let Some(whole) = self.shared.whole_for(slot) {
             whole.prepare(slot)?;
         }
-        let file = self.shared.file(slot);
         IoSlice::advance_slices(&mut rest, 0);
         while !rest.is_empty() {
             let batch = &rest[..rest.len().min(libc::UIO_MAXIOV as usize)];
@@ -218,6 +219,7 @@ impl Slab {
     /// Makes a written slot visible to lookups.
     fn publish(&self, slot: u32, record: &IndexRecord, r: &PutRequest<'_>) -> Result<Arc<SlabEntry>, BypassReason> {
         let entry = Arc::new(SlabEntry::new(&self.shared, slot, None, record, r.copy, true));
+        entry.set_pin(r.pin);
         let mut s = self.state.lock();
         // Give up if another writer stored the key first or the tier was ejected. Dropping the new
         // entry frees its slot, after the lock is released.

@@ -133,7 +133,7 @@ def mount_tools(page):
     with page.expect_download() as download:
         click(page, "Debug bundle")
     assert json.loads(download.value.path().read_text())["stats"]["source"] == "dataset://speech"
-    page.get_by_label("Origin bytes/s").fill("1GiB")
+    page.get_by_label("Bytes/s").fill("1GiB")
     click(page, "Set limits", "button")
     expect(page.locator(".options")).to_contain_text("bandwidth=1GiB")
     expect(page.locator(".options")).not_to_contain_text("request_rate")

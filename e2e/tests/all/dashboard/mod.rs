@@ -4,6 +4,8 @@ mod access;
 mod browser;
 mod causes;
 mod history;
+mod self_help;
+mod verdicts;
 mod waits;
 
 use anyhow::{Context, Result, ensure};
@@ -79,7 +81,7 @@ fn fetched(tiers: &Value) -> u64 {
 fn the_grafana_board_and_the_alert_rules_use_only_metrics_that_exist() -> Result<()> {
     let board: Value = serde_json::from_str(include_str!("../../../../k8s/chart/grafana.json"))?;
     let queries = items(&board["panels"]).flat_map(|panel| items(&panel["targets"])).filter_map(|t| t["expr"].as_str());
-    let queries = queries.chain([include_str!("../../../../k8s/chart/templates/monitor.yaml")]);
+    let queries = queries.chain([include_str!("../../../../k8s/chart/alerts.yaml")]);
     let words = queries.flat_map(|query| query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_'));
     let names: Vec<&str> = words.filter(|word| word.starts_with("efc_")).collect();
     ensure!(names.len() > 10, "{names:?}");

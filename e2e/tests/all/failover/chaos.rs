@@ -5,13 +5,12 @@
 //! These environment variables control the test:
 //!
 //! - `EFC_E2E_LONG=1` runs 200 kills and 50 upgrades per origin.
-//! - `EFC_E2E_PREVIOUS=PROGRAM` alternates upgrades with that binary (see `./run previous`).
 //! - `EFC_SEED=N` seeds the timing of the kills.
 
-use super::upgrade::{upgrade, versions};
+use super::upgrade::upgrade;
 use super::write::{WriteFixture, locked, rig};
 use efc_e2e::load::{Load, fio, fsx, git, prober, tar};
-use efc_e2e::{sized, wait_for};
+use efc_e2e::{program, sized, wait_for};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::fs;
@@ -54,11 +53,11 @@ fn chaos(origin: &str) {
     let load = programs(&r, scratch_dir.path(), &stalled_writes);
     load.advance(100);
     let mut at = Vec::new();
-    let versions = versions();
+    let efc = program("efc").expect("program");
     for n in 0..kills {
         let every = kills / upgrades;
         if n % every == every - 1 {
-            upgrade(&r.mount, &versions[n / every % 2]);
+            upgrade(&r.mount, &efc);
             load.advance(20);
         }
         std::thread::sleep(Duration::from_millis(rng.random_range(200..2500)));
@@ -87,13 +86,7 @@ fn chaos(origin: &str) {
     stalls.sort();
     let (half, last) = (stalls[stalls.len() / 2], stalls[stalls.len() - 1]);
     println!("{origin}: {kills} kills, {upgrades} upgrades, median stall {half:?}, longest stall {last:?}");
-    let mut warnings = vec!["the mount process is gone", "the supervisor of this mount died"];
-    if versions[0] != versions[1] {
-        // Versions before d950d06 log this for a file that was removed with its directory. The call
-        // below checks the origin for leftovers anyway.
-        warnings.push("a removed file stays");
-    }
-    r.unmount(&warnings);
+    r.unmount(&["the mount process is gone", "the supervisor of this mount died"]);
 }
 
 #[test]

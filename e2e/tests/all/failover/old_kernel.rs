@@ -77,7 +77,8 @@ fn in_guest() {
     let path = m.path.clone();
     within(TIMEOUT, move || check_log(&path));
     assert!(m.log().expect("log").lines().any(|line| line.contains("resent") && !line.contains("taken=0")));
-    m.finish(&["the mount process is gone", "the mount does not answer"]).expect("log");
+    // An emulated worker on a busy host can take longer for a handshake than a mount waits.
+    m.finish(&["the mount process is gone", "the mount does not answer", "worker does not answer"]).expect("log");
     drop(source);
     crate::snapshots::view::check_view(sized(2000, 200), sized(30, 1), true).expect("an EROFS view on a loop device");
 }

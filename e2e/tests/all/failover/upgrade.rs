@@ -4,11 +4,12 @@ use super::write::{rig, writers};
 use efc_e2e::load::TIMEOUT;
 use efc_e2e::{Mount, program, sized, wait_for};
 use efc_fuse::control::{self, Request};
+use efc_fuse::upgrade::{MountContract, Preflight};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output};
 
 /// Runs `efc COMMAND MOUNTPOINT ARGS`.
@@ -16,15 +17,6 @@ pub(super) fn efc_fuse(mount: &Mount, command: &str, args: &[&str]) -> Output {
     let mut run = Command::new("timeout");
     run.arg("60").arg(program("efc").expect("program")).arg(command).arg(&mount.path).args(args);
     run.output().expect("run")
-}
-
-/// Returns the previous and the current binary. Without `EFC_E2E_PREVIOUS` (see `./run previous`),
-/// both are the current one.
-pub(super) fn versions() -> [PathBuf; 2] {
-    let ours = program("efc").expect("program");
-    let before = std::env::var_os("EFC_E2E_PREVIOUS").map_or_else(|| ours.clone(), PathBuf::from);
-    println!("upgrades between {} and {}", before.display(), ours.display());
-    [before, ours]
 }
 
 /// Upgrades the mount process to `program`.
@@ -62,11 +54,10 @@ fn script(dir: &Path, name: &str, text: &str) -> String {
 fn upgrades_only_pause_writers() {
     let r = rig("file", &[]);
     let dir = tempfile::tempdir().expect("dir");
-    let [before, ours] = versions();
-    let copies = [("one", before), ("two", ours)].map(|(name, program)| {
+    let copies = ["one", "two"].map(|name| {
         let path = dir.path().join(name).join("efc");
         std::fs::create_dir(dir.path().join(name)).expect("mkdir");
-        std::fs::copy(program, &path).expect("copy");
+        std::fs::copy(program("efc").expect("program"), &path).expect("copy");
         path.display().to_string()
     });
     let load = writers(&r);
@@ -127,8 +118,9 @@ fn an_upgrade_to_a_broken_program_leaves_the_old_one_serving() {
     let serves = program("efc").expect("program").display().to_string();
     let preflight_reply = |journal: u32| {
         let init = efc_fuse::kernel::INIT_RECORD_FORMAT;
-        let agreed = serde_json::json!({"journal": journal, "init": init, "read_write": true, "strict": true});
-        serde_json::json!({"version": "9", "agreed": agreed}).to_string()
+        let snapshot = (None, None, false);
+        let agreed = MountContract { journal, init, read_write: true, strict: true, snapshot };
+        serde_json::to_string(&Preflight { version: "9".into(), agreed, has_leases: true }).expect("json")
     };
     let ours = efc_vfs::journal::FORMAT;
     let (ours, other) = (preflight_reply(ours), preflight_reply(ours + 1));

@@ -58,10 +58,12 @@ impl Caller {
         let theirs = String::from("theirs");
         match call.trim_start_matches("Cluster/") {
             "Status" | "GetRing" => row!(() => Admin Master Worker Client Tenant ReadOnly),
-            "ListSessions" | "GetVolume" | "ListVolumes" => row!(() => Admin Client ReadOnly),
+            "ListSessions" | "GetVolume" | "ListVolumes" | "ListAlerts" => row!(() => Admin Client ReadOnly),
             "ListDatasets" | "ListWorkers" => row!(() => Admin Client ReadOnly Worker),
             "GetDataset" => row!(DatasetRef { name: theirs, ..Default::default() } => Admin Client ReadOnly Worker),
-            "ListSnapshots" => row!(Snapshot { dataset: theirs, ..Default::default() } => Admin Client ReadOnly),
+            "ListSnapshots" => row!(Snapshot { dataset: theirs, ..Default::default() } => Admin Client ReadOnly Worker),
+            "WatchDataset" => row!(DatasetRevision { name: theirs, ..Default::default() } => Admin Client),
+            "AddPin" | "RemovePins" | "ListPins" | "StartJob" | "ListJobs" => row!(() => Admin Client),
             "Certify" => row!(CertifyRequest { role: "admin".into(), ..Default::default() } => Admin),
             "GetSecrets" => row!(() => Worker),
             "RegisterWorker" => {
@@ -72,7 +74,7 @@ impl Caller {
             "DrainWorker" | "UndrainWorker" | "LeaveWorker" => row!(victim.worker.clone() => Admin),
             "Revoke" | "CreateDataset" | "DeleteDataset" | "CreateSnapshot" | "DeleteSnapshot" | "SetShare"
             | "DeleteShare" | "CreateVolume" | "ChangeVolume" | "DeleteVolume" | "RemoveMaster" | "Backup"
-            | "Restore" | "Rebuild" | "RecordMirrorRun" => row!(() => Admin),
+            | "Restore" | "Rebuild" | "RecordMirrorRun" | "ChangeDataset" => row!(() => Admin),
             "SetReplicas" | "GetReplicas" => row!(ReplicaSet { session, incarnation, ..Default::default() } =>),
             "KeepSession" | "CloseSession" => row!(victim.session =>),
             "OpenSession" => {
@@ -96,7 +98,9 @@ impl Caller {
             "UseVolumes" => row!(() => Admin Client Tenant),
             "Page" => row!(() => Admin Master ReadOnly),
             "AddMaster" => row!(() => Admin Master),
-            "CopyHistory" | "Raft/Hello" | "Raft/Append" | "Raft/Vote" | "Raft/Snapshot" => row!(() => Master),
+            "CopyHistory" | "Raft/Hello" | "Raft/Append" | "Raft/Vote" | "Raft/PreVote" | "Raft/Snapshot" => {
+                row!(() => Master)
+            }
             _ => bail!("add a row that aims {call} at somebody else's data"),
         }
     }

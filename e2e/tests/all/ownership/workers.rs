@@ -75,10 +75,12 @@ fn attacks(spec_json: String, [top, own, theirs, file]: [Node; 4]) -> Vec<(Messa
         (data::Hello::default().into(), &[Admin, Worker, Client, Tenant, ReadOnly]),
         (data::CacheStat {}.into(), &[Admin, Worker, Client, Tenant, ReadOnly]),
         (attach.clone().into(), READERS),
+        (data::Tally::default().into(), &[Admin, Worker, Client, Tenant]),
         (data::Offer { segment: Some(read.clone()), ..Default::default() }.into(), &[]),
         (data::Borrow::default().into(), &[Worker]),
         (data::Put::default().into(), &[Worker]),
         (data::Consent::default().into(), &[Worker]),
+        (data::Release { pin: Some(data::PinMark { tag: 1, round: 1 }) }.into(), &[Admin, Worker, Client]),
         (data::Resize::default().into(), &[]),
         (data::Transfer { to: Some(attach), ..Default::default() }.into(), &[Admin]),
     ];
@@ -94,15 +96,15 @@ fn attacks(spec_json: String, [top, own, theirs, file]: [Node; 4]) -> Vec<(Messa
         [(&top, "theirs/f"), (&theirs, "f"), (&own, "../theirs/f"), (&own, "link/f"), (&own, "private/deep/f")];
     let places = places.map(|(dir, path)| Some(data::Place { dir: dir.locator.clone(), path: path.into() }));
     for place in places.into_iter().chain([None, Some(data::Place { dir: locator.clone(), path: Bytes::new() })]) {
-        let (reads, none) = (vec![data::Read { place: place.clone(), ..read.clone() }], data::ReadMany::default);
+        let reads = vec![data::Read { place: place.clone(), ..read.clone() }];
         let (locator, version, action) = (locator.clone(), version.clone(), Action::Stat.into());
         let requests: [Message; 6] = [
             reads[0].clone().into(),
             data::Read { fill_only: true, ..reads[0].clone() }.into(),
-            data::ReadMany { items: reads.clone(), ..none() }.into(),
-            data::ReadMany { prefetch: reads.clone(), ..none() }.into(),
-            data::ReadMany { locate: reads, ..none() }.into(),
-            data::Manage { action, slot: 0, locator, version, size, place }.into(),
+            data::ReadMany { items: reads.clone() }.into(),
+            data::Prefetch { items: reads.clone() }.into(),
+            data::Prefetch { items: vec![data::Read { cached_only: true, ..reads[0].clone() }] }.into(),
+            data::Manage { action, slot: 0, locator, version, size, place, pin: None }.into(),
         ];
         all.extend(requests.map(|request| (request, READERS)));
     }

@@ -4,20 +4,26 @@
 use crate::control_handler::ControlHandler;
 use crate::source::Source;
 use crate::telemetry::calls::{diagnose_calls, diagnose_quick_calls};
+use crate::telemetry::causes::{diagnose_limits, diagnose_origin, replace_symptoms, suggests_broken_origin};
 use crate::telemetry::diagnose::{FormerRing, describe, diagnose};
 use crate::telemetry::threads::{name_pods, openers};
 use efc_catalog::warm::WarmTarget;
+use efc_client::peers::{FileRef, Peers};
+use efc_common::id::WorkerId;
 use efc_common::node::FileKind;
+use efc_common::source::SourceKind;
 use efc_common::units::now_us;
 use efc_common::{Error, Kind, Result, log};
-use efc_proto::data::manage::Action;
+use efc_proto::data::{Managed, manage::Action};
 use efc_proto::telemetry::{CallSample, Diagnosis, Explanation, Placement, ReadSample, Stages};
 use efc_vfs::Vfs;
 use efc_vfs::read::activity::RememberedRead;
 use efc_vfs::waits::TimedCall;
+use futures::future::join_all;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -32,16 +38,42 @@ impl ControlHandler {
     }
 
     /// Returns why a source is slow. Reads that have ended get no diagnosis.
-    pub(super) fn diagnoses(&self, source: &Source) -> Vec<Diagnosis> {
+    ///
+    /// A limit or a broken origin makes every kind of call slow, so it replaces what those show.
+    /// The origin is tested if calls are in trouble, or if somebody `is_asking`.
+    pub(super) async fn diagnoses(&self, source: &Source, is_asking: bool) -> Vec<Diagnosis> {
         let activity = &source.vfs.source().activity;
-        let dataset = &source.cluster.who.dataset;
-        let mut all = diagnose_calls(dataset, &activity.waits.slow_calls(), &Vfs::backlog([&source.vfs]));
+        let dataset = source.dataset();
+        let mut symptoms = diagnose_calls(dataset, &activity.waits.slow_calls(), &Vfs::backlog([&source.vfs]));
         if activity.is_reading() {
             let fetches = activity.fetches();
             let obstacle = source.vfs.prefetch_obstacle();
-            all.extend(diagnose(dataset, &fetches, obstacle, activity.stalled_for(), &self.former_ring(source)));
+            symptoms.extend(diagnose(dataset, &fetches, obstacle, activity.stalled_for(), &self.former_ring(source)));
         }
-        all
+        if is_asking && symptoms.is_empty() {
+            symptoms.extend(diagnose_quick_calls(dataset, &activity.waits.quick_calls()));
+        }
+        let mut causes =
+            diagnose_limits(dataset, source.vfs.source().limit_in_the_way(), &source.vfs.volume_limits_in_the_way());
+        // The cache serves a snapshot or a repository without its origin.
+        let needs_origin = source.snapshot.is_none() && source.kind != SourceKind::Hub;
+        if is_asking && needs_origin || symptoms.iter().any(suggests_broken_origin) {
+            causes.extend(source.probe_origin(STEP_TIMEOUT).await.map(|e| diagnose_origin(dataset, source.kind, &e)));
+        }
+        replace_symptoms(causes, symptoms)
+    }
+
+    /// Explains a source, or all of them, to a user who may see only `file`.
+    pub(crate) async fn explain_to_user(&self, vfs: Option<&Vfs>, file: Option<FileRef>) -> Explanation {
+        let mut why = Explanation { node: self.telemetry.reporter.node.clone(), ..Default::default() };
+        let mut sources = self.sources.all();
+        sources.retain(|(_, source)| vfs.is_none_or(|vfs| Arc::ptr_eq(vfs.source(), source.vfs.source())));
+        why.diagnoses = join_all(sources.iter().map(|(_, source)| self.diagnoses(source, true))).await.concat();
+        if let Some((vfs, file)) = vfs.zip(file) {
+            why.size = Some(file.size);
+            why.placements = timeout(STEP_TIMEOUT, placements(vfs.source().peers(), &file)).await.unwrap_or_default();
+        }
+        why
     }
 
     /// Explains the calls on a file or a directory. `path` is relative to the root of the mount.
@@ -59,14 +91,19 @@ impl ControlHandler {
         let pause_us = self.supervisor.as_ref().and_then(|held| held.takeovers().1).map_or(0, |e| e.pause_ms * 1000);
         let sources = self.sources_at(&path);
         why.backlog = Some(Vfs::backlog(sources.iter().map(|(_, source, _)| &source.vfs)));
-        for (at, source, _) in &sources {
-            let waits = &source.vfs.source().activity.waits;
-            let mut found = self.diagnoses(source);
-            if found.is_empty() {
-                found.extend(diagnose_quick_calls(&source.cluster.who.dataset, &waits.quick_calls()));
+        let trees = self.trees_at(&path);
+        let locate = async {
+            let ([tree], [(_, source, _)]) = (&trees[..], &sources[..]) else { return };
+            let late = |_| Err(Error::new(Kind::Timeout, "the origin or a worker does not answer"));
+            if let Err(e) = timeout(STEP_TIMEOUT, locate(tree, source, &mut why)).await.unwrap_or_else(late) {
+                why.lookup_error = e.to_string();
             }
-            why.diagnoses.extend(found);
-            let calls = waits.slow_calls();
+        };
+        let (found, ()) =
+            tokio::join!(join_all(sources.iter().map(|(_, source, _)| self.diagnoses(source, true))), locate);
+        why.diagnoses = found.concat();
+        for (at, source, _) in &sources {
+            let calls = source.vfs.source().activity.waits.slow_calls();
             let calls = calls.iter().map(|timed| call_sample(timed, at, &source.vfs));
             // A lookup in a directory above the path delays it too.
             let is_related = |at: &String| Path::new(at).starts_with(&path) || Path::new(&path).starts_with(at);
@@ -85,12 +122,6 @@ impl ControlHandler {
         why.slowest.truncate(SAMPLES_SHOWN);
         why.misses.sort_by_key(|sample| Reverse(sample.at_us));
         why.misses.truncate(SAMPLES_SHOWN);
-        if let ([tree], [(_, source, _)]) = (&self.trees_at(&path)[..], &sources[..]) {
-            let late = |_| Err(Error::new(Kind::Timeout, "the origin or a worker does not answer"));
-            if let Err(e) = timeout(STEP_TIMEOUT, locate(tree, source, &mut why)).await.unwrap_or_else(late) {
-                why.lookup_error = e.to_string();
-            }
-        }
         let mountpoint = self.mountpoint.clone();
         let device = self.telemetry.device;
         let mut calls = why.calls.clone();
@@ -130,19 +161,17 @@ async fn locate(tree: &WarmTarget, source: &Source, why: &mut Explanation) -> Re
     why.size = Some(node.attr.size);
     let file = tree.peers.file(node, &tree.root.locator, tree.path.as_bytes());
     why.read_path = source.vfs.read_path(&tree.path, &file).await;
-    for (worker, reply) in tree.peers.manage_each(&file, Action::Stat).await {
-        let error = reply.as_ref().err().map(ToString::to_string).unwrap_or_default();
-        let has = reply.unwrap_or_default();
-        if has.bytes > 0 || !error.is_empty() {
-            why.placements.push(Placement {
-                worker: worker.0,
-                bytes: has.bytes,
-                pinned_bytes: has.pinned_bytes,
-                error,
-            });
-        }
-    }
+    why.placements = placements(&tree.peers, &file).await;
     Ok(())
+}
+
+async fn placements(peers: &Peers, file: &FileRef) -> Vec<Placement> {
+    let placement = |(worker, reply): (WorkerId, Result<Managed>)| {
+        let error = reply.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        let Managed { bytes, pinned_bytes, .. } = reply.unwrap_or_default();
+        (bytes > 0 || !error.is_empty()).then_some(Placement { worker: worker.0, bytes, pinned_bytes, error })
+    };
+    peers.manage_each(file, Action::Stat).await.into_iter().filter_map(placement).collect()
 }
 
 /// Describes a call of the source that appears `at` a path in the mount.

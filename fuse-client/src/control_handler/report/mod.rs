@@ -7,10 +7,12 @@ mod explain;
 
 use crate::control_handler::ControlHandler;
 use crate::shared::visible_path;
+use crate::source::Source;
 use crate::supervisor::channel::Event;
 use crate::telemetry::threads::Attribution;
 use async_trait::async_trait;
-use efc_catalog::warm::run_job;
+use efc_catalog::job::{JobPart, parts_of, run_job};
+use efc_catalog::warm::WarmTarget;
 use efc_client::agent::{Agent, Subject};
 use efc_client::master::MasterClient;
 use efc_client::peers::host_name;
@@ -18,13 +20,14 @@ use efc_common::events::{self, EventKind};
 use efc_common::source::{RATES, dataset_of};
 use efc_common::task::TaskGroup;
 use efc_common::usage::Workload;
-use efc_common::{Error, Kind, Result, log};
+use efc_common::{Error, Kind, Result};
 use efc_proto::telemetry::order::Action;
 use efc_proto::telemetry::{DepartedWorker, Job, MountStatus, ReportReply, ReportRequest, Reporter};
 use efc_source::options::{self, PodLabels};
 use efc_source::spec::MountSpec;
 use efc_vfs::Vfs;
 use efc_vfs::waits::ThreadUsage;
+use futures::future::join_all;
 use parking_lot::Mutex;
 use serde_json::json;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -174,8 +177,17 @@ impl ControlHandler {
         Some(counted)
     }
 
-    fn status(&self) -> MountStatus {
+    async fn status(&self) -> MountStatus {
         let sources = self.sources.all();
+        let diagnoses = join_all(sources.iter().map(|(_, source)| self.diagnoses(source, false))).await.concat();
+        let mut options = self.telemetry.options();
+        // A limit may also come from the dataset.
+        let rates = sources.first().map_or_default(|(_, source)| source.cluster.peers.rates());
+        for (name, rate) in RATES.into_iter().zip([rates.requests, rates.bytes]) {
+            if rate != 0 && !options.iter().any(|option| option.starts_with(name)) {
+                options.push(format!("{name}={rate}"));
+            }
+        }
         let (failovers, last) = self.supervisor.as_ref().map(|held| held.takeovers()).unwrap_or_default();
         let mut datasets: Vec<String> = sources.iter().map(|(_, source)| source.cluster.who.dataset.clone()).collect();
         datasets.dedup();
@@ -186,7 +198,7 @@ impl ControlHandler {
             avoided: avoided.into_iter().take(AVOIDED_MAX).collect(),
             source: self.source.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
-            options: self.telemetry.options(),
+            options,
             leases: self.leases().map_or(0, |(held, _)| held),
             dirty_files: backlog.files,
             backlog: Some(backlog),
@@ -194,8 +206,30 @@ impl ControlHandler {
             last_failover_us: last.as_ref().map_or(0, |e| e.at * 1_000_000),
             last_pause_ms: last.map_or(0, |e| e.pause_ms),
             datasets,
-            diagnoses: sources.iter().flat_map(|(_, source)| self.diagnoses(source)).take(DIAGNOSES_MAX).collect(),
+            diagnoses: diagnoses.into_iter().take(DIAGNOSES_MAX).collect(),
         }
+    }
+
+    /// Returns the trees that a job of the masters must walk.
+    async fn trees_of(&self, job: &Job, master: &MasterClient) -> Result<Vec<WarmTarget>> {
+        let sources =
+            Vec::from_iter(self.sources_at("").into_iter().filter(|(_, source, _)| source.snapshot.is_none()));
+        if dataset_of(&self.source).is_none() && job.source_json.is_empty() {
+            // The dashboard knows such a source only by its URL.
+            let named = sources.iter().find(|(_, source, _)| source.dataset() == job.dataset);
+            return Ok(Vec::from_iter(named.map(|(at, source, _)| source.tree(at.clone(), job.path.clone()))));
+        }
+        let tree = |JobPart { mut spec, at, path, .. }| {
+            spec.path = spec.canonical_path();
+            let has_it =
+                |source: &&Arc<Source>| source.spec.cache_id() == spec.cache_id() && source.spec.contains(&spec);
+            let source = sources.iter().map(|(_, source, _)| source).filter(has_it).max_by_key(|s| s.spec.path.len());
+            let source =
+                source.ok_or_else(|| Error::new(Kind::Unavailable, "the mount has another source of that name"))?;
+            let above: String = spec.names().skip(source.spec.names().count()).map(|name| format!("/{name}")).collect();
+            Ok(source.tree(at, above + &path))
+        };
+        parts_of(master, job).await?.into_iter().map(tree).collect()
     }
 
     /// Applies rate limits from the dashboard. All other options are rejected, because they can
@@ -220,7 +254,7 @@ impl Subject for ControlHandler {
         self.attribute(true).await;
         let attribution = self.telemetry.attribution.clone();
         let usage = spawn_blocking(move || attribution.lock().take().into_table()).await.ok();
-        let status = self.status();
+        let status = self.status().await;
         self.telemetry.is_diagnosed.store(!status.diagnoses.is_empty(), Relaxed);
         ReportRequest { usage, mount: Some(status), ..ReportRequest::default() }
     }
@@ -232,7 +266,7 @@ impl Subject for ControlHandler {
     async fn execute(&self, action: Action, argument: &str) -> Result<String> {
         Ok(match action {
             Action::Stats => self.stats().await.table(),
-            Action::Logs => log::tail(),
+            Action::Logs => self.log(),
             Action::Bundle => format!("{:#}", self.bundle().await),
             Action::Explain => json!(self.explain(argument).await).to_string(),
             Action::Refresh => format!("The mount forgot {} cached names.", self.refresh(argument, true).await?),
@@ -242,19 +276,12 @@ impl Subject for ControlHandler {
                 "The installed program passed its checks and is taking over.".into()
             }
             Action::None | Action::RunJob => {
-                return Err(Error::new(Kind::Unsupported, "this mount is too old for that order"));
+                return Err(Error::new(Kind::Unsupported, "a mount cannot execute that order"));
             }
         })
     }
 
     async fn run(&self, job: Job, master: &MasterClient) {
-        let trees = if dataset_of(&self.source).is_some() {
-            self.trees_at(&job.path)
-        } else {
-            // The job names one source by its URL, and its path is relative to that source.
-            let source = self.sources_at("").into_iter().find(|(_, s, _)| s.cluster.who.dataset == job.dataset);
-            source.map(|(at, ..)| self.trees_at(&format!("{at}{}", job.path))).unwrap_or_default()
-        };
-        run_job(master, &job, async { Ok(trees) }).await;
+        run_job(master, &job, self.trees_of(&job, master)).await;
     }
 }

@@ -96,7 +96,10 @@
   const quoted = (word) => (/^[\w/:=.-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
   function argument(input) {
-    const value = input.value.trim();
+    let value = input.value.trim();
+    if (input.type === "checkbox") return input.checked === input.defaultChecked ? "" : `--${input.checked ? "" : "no-"}${input.name}`;
+    if (value === input.dataset.was) return "";
+    if (input.dataset.was) value ||= "0";
     if (!value) return input.required ? input.name.toUpperCase() : "";
     if (input.dataset.flag?.endsWith("=")) return input.dataset.flag + quoted(value);
     return input.dataset.flag ? value.split(/\s+/).map((word) => `${input.dataset.flag} ${quoted(word)}`).join(" ") : quoted(value);
@@ -105,7 +108,7 @@
   function fillIn(page) {
     for (const element of all("[data-time]", page)) element.textContent = localTime(Number(element.dataset.time));
     for (const code of all("form [data-command]", page)) {
-      code.textContent = code.dataset.command.replace(/\{(\w+)\}/g, (_, name) => argument(code.closest("form").elements[name]));
+      code.textContent = code.dataset.command.replace(/\{(\w+)\}/g, (_, name) => argument(code.closest("form").elements[name])).replace(/ +$/, "");
     }
   }
 
@@ -119,8 +122,14 @@
 
   // ---- Live updates ----
 
+  // A form's confirmation lasts for a few seconds, and neither a reload nor a bookmark repeats it.
+  const opened = { url: location.href, until: Date.now() + 8000 };
+  const plain = new URL(location.href);
+  plain.searchParams.delete("done");
+  if (location.search.includes("done=")) history.replaceState(null, "", plain);
+
   async function update() {
-    const response = await fetch(location.href, { signal: AbortSignal.timeout(15000) });
+    const response = await fetch(Date.now() < opened.until ? opened.url : location.href, { signal: AbortSignal.timeout(15000) });
     if (response.redirected) return location.assign(response.url);
     if (!response.ok) throw new Error(response.statusText);
     const page = new DOMParser().parseFromString(await response.text(), "text/html");

@@ -1,9 +1,8 @@
-//! The Datasets page, which shows the size, cached fraction and warm-ups of datasets and mounted
-//! sources.
+//! The Datasets page, which shows the size, cached fraction, pins and warm-ups of datasets and
+//! mounted sources.
 //!
-//! The masters do not track files, so the size and cached fraction come from the latest measurement
-//! job. Opening the page starts a new measurement if those numbers are out of date. Where that has
-//! not seen all files, the latest snapshot supplies the size.
+//! The size and the cached fraction come from a measurement, which opening the page renews. Where
+//! that has not seen all files, the latest snapshot supplies the size.
 
 use super::workloads::hit_rate_cell;
 use crate::dashboard::query::{Visit, link};
@@ -11,8 +10,8 @@ use crate::dashboard::ui::{self, action, cell, count, percent, quoted};
 use crate::dashboard::{Dashboard, Rendered};
 use crate::state::{Dataset, Share};
 use crate::telemetry::Telemetry;
-use crate::telemetry::frames::{HOUR_US, MINUTE_US};
 use crate::telemetry::history::Series;
+use crate::telemetry::rounds::Survey;
 use efc_common::source::SourceSpec;
 use efc_common::units::{now_us, show_bytes, show_micros};
 use efc_common::usage::Usage;
@@ -22,14 +21,15 @@ use efc_proto::telemetry::job::State;
 use efc_proto::usage::RowFilter;
 use maud::{Html, html};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-/// An automatic measurement stops after this many files, to limit the load on the origin.
-const AUTOMATIC_FILES_MAX: u64 = 100_000;
+/// How long the page waits for its measurements.
+const PATIENCE: Duration = Duration::from_secs(2);
 const JOBS_SHOWN: usize = 20;
 
 /// A dataset, or a source that is mounted by its URL.
 #[derive(Default)]
-struct DatasetRow<'a> {
+struct DatasetRow {
     dataset: Option<Dataset>,
     /// The name, the files and the bytes of the latest snapshot.
     snapshot: Option<(String, u64, u64)>,
@@ -37,29 +37,10 @@ struct DatasetRow<'a> {
     /// The mount point of one of the mounts that use this dataset or source.
     mountpoint: String,
     usage: Usage,
-    /// The dataset's jobs, newest first.
-    jobs: Vec<&'a Job>,
 }
 
-impl DatasetRow<'_> {
-    fn measurement(&self) -> Option<&Job> {
-        self.jobs.iter().copied().find(|job| job.measure && matches!(job.state(), State::Done | State::Failed))
-    }
-
-    fn needs_measuring(&self) -> bool {
-        let fresh_for = if self.usage[efc_common::usage::ReadTier::Origin].bytes > 0 { 5 * MINUTE_US } else { HOUR_US };
-        let is_large = self
-            .measurement()
-            .and_then(|job| job.progress.as_ref())
-            .is_some_and(|p| p.files_total >= AUTOMATIC_FILES_MAX);
-        let is_outdated =
-            |job: &&Job| job.state() != State::Running && (!job.measure || job.updated_us < now_us() - fresh_for);
-        !is_large && self.jobs.first().is_none_or(is_outdated)
-    }
-}
-
-fn rows<'a>(telemetry: &Telemetry, visit: &Visit, jobs: &'a [Job]) -> Result<Vec<(String, DatasetRow<'a>)>> {
-    let mut rows: BTreeMap<String, DatasetRow<'_>> = BTreeMap::new();
+fn rows(telemetry: &Telemetry, visit: &Visit) -> Result<Vec<(String, DatasetRow)>> {
+    let mut rows: BTreeMap<String, DatasetRow> = BTreeMap::new();
     for (name, dataset) in telemetry.node.read(|s| s.datasets().clone()) {
         let snapshot =
             telemetry.node.read(|s| s.snapshots_of(&name).last().map(|s| (s.name.clone(), s.files, s.bytes)));
@@ -77,51 +58,40 @@ fn rows<'a>(telemetry: &Telemetry, visit: &Visit, jobs: &'a [Job]) -> Result<Vec
     {
         rows.entry(workload.dataset.into()).and_modify(|row| row.usage = usage);
     }
-    for job in jobs {
-        // Ignore jobs older than the dataset. They belong to a deleted dataset of the same name.
-        // A job's id is its start time in microseconds.
-        let row =
-            rows.get_mut(&job.dataset).filter(|row| row.dataset.as_ref().is_none_or(|d| d.created_ms <= job.id / 1000));
-        if let Some(row) = row {
-            row.jobs.push(job);
-        }
-    }
     Ok(rows.into_iter().filter(|(name, _)| ["", name].contains(&visit.field("id"))).collect())
 }
 
-pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result<Rendered> {
+pub(in crate::dashboard) async fn page(dashboard: &Dashboard, visit: &Visit) -> Result<Rendered> {
     let telemetry = &dashboard.telemetry;
+    let all = dashboard.blocking(|| rows(telemetry, visit)).await?;
     let id = visit.field("id");
-    let jobs = telemetry.jobs()?;
-    let all = rows(telemetry, visit, &jobs)?;
     if all.is_empty() && !id.is_empty() {
         return Err(Error::new(Kind::NotFound, format!("there is no dataset `{id}`")));
     }
+    let names = Vec::from_iter(all[visit.shown(all.len())].iter().map(|(name, _)| name.clone()));
+    let survey = telemetry.survey(&names, PATIENCE).await;
+    dashboard.blocking(|| render(telemetry, visit, &all, survey)).await
+}
+
+fn render(telemetry: &Telemetry, visit: &Visit, all: &[(String, DatasetRow)], survey: Survey) -> Result<Rendered> {
+    let id = visit.field("id");
     let shown = &all[visit.shown(all.len())];
-    let is_measuring = jobs.iter().any(|job| job.files_max > 0 && job.state() == State::Running);
-    let due = shown.iter().find(|(_, row)| !is_measuring && row.needs_measuring());
-    if let Some((name, _)) = due {
-        telemetry.start_job_later(Job {
-            dataset: name.clone(),
-            measure: true,
-            files_max: AUTOMATIC_FILES_MAX,
-            ..Job::default()
-        });
-    }
-    let mut listed = Vec::from_iter(jobs.iter().filter(|job| job.files_max == 0 && ["", &job.dataset].contains(&id)));
+    let jobs = telemetry.jobs()?;
+    let mut listed = Vec::from_iter(jobs.iter().filter(|job| ["", &job.dataset].contains(&id)));
     listed.sort_by_key(|job| job.state() != State::Running);
     listed.truncate(JOBS_SHOWN);
-    let refresh = if due.is_some() || jobs.iter().any(|job| job.state() == State::Running) { 1 } else { 5 };
+    let refresh = if survey.is_pending || listed.iter().any(|job| job.state() == State::Running) { 1 } else { 5 };
     let hit_rate = format!("#Hit rate ({})", visit.period(telemetry)?.name);
     let columns = ["Dataset", "#Size", "#Files", "#Cached", "Measured", &hit_rate, "#Mounts", "Freshness"];
-    let rows = html! { @for (name, row) in shown { (dataset_row(visit, name, row)) } };
+    let measured = shown.iter().zip(survey.measurements);
+    let rows = html! { @for ((name, row), job) in measured { (dataset_row(visit, name, row, job)) } };
     let jobs = html! { @for job in listed { (job_row(visit, job)) } };
     Ok(Rendered::Html(html! {
         (ui::heading(if id.is_empty() { "Datasets" } else { id }, refresh, html! {}))
         section.card #datasets {
             (ui::table("Datasets", &columns, rows, "There are no datasets yet.")) (ui::pager(visit, all.len()))
         }
-        (mirrors(telemetry, id)?) (shares(telemetry, id)) (snapshots(telemetry, id))
+        (pins(telemetry, visit)) (mirrors(telemetry, id)?) (shares(telemetry, id)) (snapshots(telemetry, id))
         section.card #jobs {
             h2 { "Warm-ups" }
             (ui::table("Warm-ups", &["Job", "State", "Progress", "#Rate", "#Time left", "Started"], jobs,
@@ -129,6 +99,33 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
         }
         @if id.is_empty() { (create_form(visit)) } @else { (actions(visit, id, &all[0].1)) }
     }))
+}
+
+/// Renders the pins, or only those of one dataset. Only operators see their paths.
+fn pins(telemetry: &Telemetry, visit: &Visit) -> Html {
+    let records = telemetry.pin_records();
+    let rows = html! {
+        @for record in records.iter().filter(|pin| ["", &pin.target.dataset].contains(&visit.field("id"))) {
+            @let pin = telemetry.describe_pin(record);
+            @let p = pin.progress.clone().unwrap_or_default();
+            @let class = match pin.state() { "cached" => "good", "incomplete" => "critical", _ => "notice" };
+            tr {
+                th.name scope="row" {
+                    @if visit.operator {
+                        (pin.url) @for error in &p.errors { small { (error) } }
+                        @if !pin.author.is_empty() {
+                            (action(visit, "unpin", &pin.tag.to_string(), "Unpin", html! {}, &format!("efc cache unpin {}", quoted(&pin.url))))
+                        }
+                    } @else { "In " (record.target.dataset) }
+                }
+                td { span.badge.(class) { (pin.state()) } }
+                td { (ui::gauge(p.bytes, p.bytes_total)) } (cell(p.files_total, count))
+                td { @if pin.checked_us > 0 { (ui::time(pin.checked_us)) } small { (pin.author) } }
+            }
+        }
+    };
+    let columns = ["Pin", "State", "Cached", "#Files", "Checked"];
+    html! { @if !ui::is_empty(&rows) { section.card #pins { h2 { "Pins" } (ui::table("Pins", &columns, rows, "")) } } }
 }
 
 /// Renders the status of the mirrors of the dataset `id`, if it has any.
@@ -196,7 +193,7 @@ fn freshness(dataset: Option<&Dataset>) -> String {
     }
 }
 
-fn dataset_row(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Html {
+fn dataset_row(visit: &Visit, name: &str, row: &DatasetRow, measurement: Option<Job>) -> Html {
     let mounts = row.dataset.iter().flat_map(|d| &d.mounts);
     let sources = mounts.filter_map(|m| serde_json::from_str::<SourceSpec>(&m.source_json).ok());
     html! {
@@ -205,7 +202,7 @@ fn dataset_row(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Html {
                 a href=(link("/datasets", [("id", name)])) { (name) }
                 @for source in sources.take(3) { small { (source.url()) } }
             }
-            @let measured = row.measurement().map(|job| (job, job.progress.clone().unwrap_or_default()));
+            @let measured = measurement.as_ref().map(|job| (job, job.progress.clone().unwrap_or_default()));
             @let is_whole = measured.as_ref().is_some_and(|(_, p)| p.all_found && p.failed == 0);
             @let snapshot = if is_whole { None } else { row.snapshot.as_ref() };
             @match (measured, snapshot) {
@@ -224,7 +221,7 @@ fn dataset_row(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Html {
                     td { (ui::time(job.updated_us)) }
                 }
                 (Some((job, _)), _) => { td.name colspan="4" { "It could not be measured." (first_error(visit, job)) } }
-                (None, _) => { td.muted colspan="4" { "Not measured yet" } }
+                (None, _) => { td.muted colspan="4" { "Measuring…" } }
             }
             (hit_rate_cell(&row.usage)) (cell(row.mounts, count)) td { (freshness(row.dataset.as_ref())) }
         }
@@ -242,11 +239,11 @@ fn job_row(visit: &Visit, job: &Job) -> Html {
     let (done, whole) = if job.measure { (p.files, p.files_total) } else { (p.bytes, p.bytes_total) };
     let per_us = done as f64 / job.updated_us.saturating_sub(job.id).max(1) as f64;
     let left_us = if is_running && done > 0 { (whole.saturating_sub(done) as f64 / per_us) as u64 } else { 0 };
-    let (class, state) = match job.state() {
-        State::Running => ("notice", "running"),
-        State::Done => ("good", "done"),
-        State::Cancelled => ("", "cancelled"),
-        State::Failed => ("critical", "failed"),
+    let class = match job.state() {
+        State::Running => "notice",
+        State::Done => "good",
+        State::Cancelled => "",
+        State::Failed => "critical",
     };
     html! {
         tr id={ "job-" (job.id) } {
@@ -258,7 +255,7 @@ fn job_row(visit: &Visit, job: &Job) -> Html {
                     (action(visit, "cancel", &job.id.to_string(), "Cancel", html! {}, &format!("efc warmup --cancel {}", job.id)))
                 }
             }
-            td { span.badge.(class) { (state) } }
+            td { span.badge.(class) { (job.state_name()) } }
             td {
                 (ui::gauge(p.bytes, p.bytes_total))
                 small {
@@ -285,14 +282,40 @@ fn create_form(visit: &Visit) -> Html {
     html! { section.card.stack { h2 { "New dataset" } (action(visit, "create", "", "Create", fields, command)) } }
 }
 
-fn actions(visit: &Visit, name: &str, row: &DatasetRow<'_>) -> Html {
+fn edit_form(visit: &Visit, dataset: &Dataset) -> Html {
+    // The sources of a dataset can have different credentials and limits.
+    let only = if let [mount] = &dataset.mounts[..] { SourceSpec::from_record(&mount.source_json).ok() } else { None };
+    let ttl = Some(dataset.cache_ttl_seconds).filter(|seconds| *seconds > 0).map_or_default(|s| format!("{s}s"));
+    let fields = html! {
+        (ui::setting("Cached data expires after", "ttl", &ttl, "--ttl=", "never"))
+        @if let Some(spec) = &only {
+            (ui::setting("Credentials", "secret", &spec.secret.to_string(), "--secret=", "env"))
+            (ui::limits("-o ", |name| spec.option(name)))
+        }
+        label.check { input type="checkbox" name="pin" checked[dataset.cache_pin]; "Keep all of it cached" }
+        input type="hidden" name="was_pin" value=(if dataset.cache_pin { "on" } else { "" });
+    };
+    let of_source = if only.is_some() { " {secret} {bandwidth} {request_rate}" } else { "" };
+    action(
+        visit,
+        "edit",
+        &dataset.name,
+        "Save",
+        fields,
+        &format!("efc dataset set {} {{pin}} {{ttl}}{of_source}", dataset.name),
+    )
+}
+
+fn actions(visit: &Visit, name: &str, row: &DatasetRow) -> Html {
     let root = quoted(&row.dataset.as_ref().map_or(row.mountpoint.clone(), |_| format!("dataset://{name}")));
     let path = html! { label { "Path" input name="path" placeholder="everything"; } };
     html! {
         section.card.stack {
             h2 { "Actions" a href=(link("/workloads", [("dataset", name)])) { "Who reads it" } }
-            (action(visit, "warm", name, "Warm up", path, &format!("efc warmup {root}/{{path}}")))
-            @if row.dataset.is_some() {
+            (action(visit, "warm", name, "Warm up", path.clone(), &format!("efc warmup --background {root}/{{path}}")))
+            @if let Some(dataset) = &row.dataset {
+                (action(visit, "pin", name, "Pin", path, &format!("efc cache pin {root}/{{path}}")))
+                (edit_form(visit, dataset))
                 (action(visit, "measure", name, "Measure all files", html! {}, &format!("efc cache stat {root}")))
                 (action(visit, "delete", name, "Delete", html! {}, &format!("efc dataset delete {name}")))
             }

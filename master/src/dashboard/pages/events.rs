@@ -14,13 +14,12 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Result
     dashboard.telemetry.store_events()?;
     let mut events: Vec<Event> = dashboard.telemetry.history.newest_first([Series::Changes, Series::Events])?;
     let kind = visit.field("kind");
-    let text = visit.field("q");
-    events.retain(|e| ["", &e.kind].contains(&kind) && (e.text.contains(text) || e.author.contains(text)));
+    events.retain(|e| ["", &e.kind].contains(&kind) && visit.finds(&[&e.text, &e.author]));
     if visit.wants_json() {
         return Rendered::json(&events);
     }
     let class = |event: &Event| match event.kind.as_str() {
-        "death" | "refusal" => "critical",
+        "death" | "failure" | "refusal" => "critical",
         "failover" | "conflict" => "warning",
         "change" => "notice",
         _ => "",

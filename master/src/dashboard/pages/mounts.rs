@@ -23,11 +23,16 @@ pub(in crate::dashboard) fn link_to(mount: &LiveMount) -> String {
     link("/mounts", [("id", mount.id.as_str())])
 }
 
+/// Renders where a Pod's mount is. The title of any other says that already.
+pub(super) fn place(mount: &LiveMount) -> Html {
+    html! { @if !mount.reporter.pod.is_empty() { small { (mount.reporter.node) ":" (mount.reporter.mountpoint) } } }
+}
+
 pub(super) fn name_cell(mount: &LiveMount) -> Html {
     html! {
         th.name scope="row" {
             a href=(link_to(mount)) { (mount.title()) }
-            @if !mount.reporter.pod.is_empty() { small { (mount.reporter.node) } }
+            (place(mount))
         }
     }
 }
@@ -46,7 +51,7 @@ pub(super) fn state(mount: &LiveMount) -> Html {
 pub(super) fn matching(telemetry: &Telemetry, visit: &Visit) -> Vec<Arc<LiveMount>> {
     let mut mounts = telemetry.mounts();
     mounts.retain(|m| {
-        [&m.title(), &m.reporter.node, &m.status.source, &m.status.version].iter().any(|t| t.contains(visit.field("q")))
+        visit.finds(&[&m.title(), &m.reporter.node, &m.reporter.mountpoint, &m.status.source, &m.status.version])
     });
     mounts.sort_by_cached_key(|m| (!m.is_silent(), m.status.diagnoses.is_empty(), m.title()));
     mounts
@@ -163,15 +168,8 @@ fn inspect(visit: &Visit, mount: &LiveMount) -> Html {
 fn change(visit: &Visit, mount: &LiveMount) -> Html {
     let at = quoted(&mount.reporter.mountpoint);
     let id = mount.id.as_str();
-    let current = |name: &str| mount.status.options.iter().rev().find_map(|o| o.strip_prefix(name));
     let path = html! { label { "Path in the mount" input name="path" placeholder="everything"; } };
-    // A mount reports only its own options. An empty field keeps any limit from its dataset.
-    let limits = html! {
-        @for (title, name) in [("Origin bytes/s (0: no limit)", "bandwidth"), ("Origin requests/s", "request_rate")] {
-            @let flag = format!("{name}=");
-            label { (title) input name=(name) value=[current(&flag)] placeholder="unchanged" data-flag=(flag); }
-        }
-    };
+    let limits = ui::limits("", |name| mount.option(name));
     let set = format!("efc set {at} {{bandwidth}} {{request_rate}}");
     html! {
         section.card.stack {

@@ -4,45 +4,41 @@
 use crate::dashboard::query::Visit;
 use crate::dashboard::ui::{self, action, cell, count, percent, quoted};
 use crate::dashboard::{Dashboard, Rendered};
-use crate::state::WorkerRecord;
 use crate::status::status_reply;
 use crate::telemetry::Telemetry;
 use efc_common::units::show_bytes;
+use efc_proto::control::WorkerInfo;
+use efc_proto::control::WorkerState::{WorkerDraining, WorkerGone, WorkerLive};
 use efc_proto::data::CacheStats;
 use maud::{Html, html};
+use std::collections::{HashMap, HashSet};
 
 pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Rendered {
     let telemetry = &dashboard.telemetry;
-    let mut workers = telemetry.node.read(|s| Vec::from_iter(s.workers().cloned()));
-    let ring_bytes: f64 = workers.iter().filter(|w| w.in_ring()).map(|w| w.capacity_bytes as f64).sum();
-    workers.retain(|w| [&w.id.0, &w.host, &w.zone].iter().any(|text| text.contains(visit.field("q"))));
-    workers.sort_by_key(WorkerRecord::in_ring);
-    let stats = |w: &WorkerRecord| {
-        if w.gone {
-            return Default::default();
+    let mut workers = telemetry.workers();
+    // A zone's workers divide all data among themselves. Those without one are in the whole ring.
+    let mut ring_bytes = HashMap::<String, f64>::new();
+    for w in workers.iter().filter(|w| w.state() == WorkerLive) {
+        for zone in HashSet::from([w.zone.as_str(), ""]) {
+            *ring_bytes.entry(zone.into()).or_default() += w.capacity_bytes as f64;
         }
-        telemetry.latest.lock().workers.get(&w.id.0).cloned().unwrap_or_default()
-    };
-    let avoided = telemetry.avoided_workers();
-    let row = |w: &WorkerRecord| {
-        let version = telemetry.latest.lock().version_of(&w.id.0).unwrap_or_default();
-        worker_row(visit, w, (&stats(w), &version), ring_bytes, avoided.contains_key(&w.id.0))
+    }
+    workers.retain(|w| visit.finds(&[&w.id, &w.host, &w.zone]));
+    workers.sort_by_key(|w| w.state() == WorkerLive);
+    let row = |w: &WorkerInfo| {
+        let latest = telemetry.latest.lock();
+        let stats = latest.workers.get(&w.id).filter(|_| w.state() != WorkerGone).cloned().unwrap_or_default();
+        let version = latest.version_of(&w.id).unwrap_or_default();
+        let share =
+            ring_bytes.get(&w.zone).filter(|_| w.state() == WorkerLive).map(|all| w.capacity_bytes as f64 / all);
+        worker_row(visit, w, &stats, &version, share)
     };
     let rows = html! { @for w in &workers[visit.shown(workers.len())] { (row(w)) } };
-    let columns = [
-        "Worker",
-        "State",
-        "Version",
-        "Zone",
-        "#Ring share",
-        "Tiers",
-        "#Evictions",
-        "#Prefetch used",
-        "Disks",
-        "Action",
-    ];
+    let is_draining = workers.iter().any(|w| w.state() == WorkerDraining && !w.is_safe_to_stop());
+    let columns =
+        ["Worker", "State", "Version", "Zone", "#Ring share", "Tiers", "#Evictions", "#Prefetch used", "Disks"];
     Rendered::Html(html! {
-        (ui::heading("Nodes", 5, ui::search(visit, "Worker, host or zone")))
+        (ui::heading("Nodes", if is_draining { 1 } else { 5 }, ui::search(visit, "Worker, host or zone")))
         section.card #workers {
             h2 { "Workers" }
             (ui::table("Workers", &columns, rows, "No workers found. Start one with `efc worker --master HOST:PORT`."))
@@ -52,36 +48,31 @@ pub(in crate::dashboard) fn page(dashboard: &Dashboard, visit: &Visit) -> Render
     })
 }
 
-fn worker_row(
-    visit: &Visit,
-    worker: &WorkerRecord,
-    (stats, version): (&CacheStats, &str),
-    ring_bytes: f64,
-    is_avoided: bool,
-) -> Html {
-    let (verb, button) = match worker {
-        WorkerRecord { gone: true, .. } => ("forget", "Forget"),
-        WorkerRecord { draining: true, .. } => ("undrain", "Undrain"),
-        _ => ("drain", "Drain"),
+fn worker_row(visit: &Visit, worker: &WorkerInfo, stats: &CacheStats, version: &str, share: Option<f64>) -> Html {
+    let (verb, button, class) = match worker.state() {
+        WorkerGone => ("forget", "Forget", "critical"),
+        WorkerDraining => ("undrain", "Undrain", if worker.is_safe_to_stop() { "notice" } else { "warning" }),
+        _ => ("drain", "Drain", if worker.avoided_by > 0 { "warning" } else { "good" }),
     };
-    let id = worker.id.0.as_str();
+    let id = worker.id.as_str();
     html! {
         tr {
-            th scope="row" { (id) small { (worker.addr) } }
-            td {
-                @if worker.gone { span.badge.critical { "gone" } }
-                @else if worker.is_draining() { span.badge.warning { "drained" } }
-                @else if is_avoided { span.badge.warning { "degraded" } }
-                @else { span.badge.good { "live" } }
+            th.name scope="row" {
+                (id) small { (worker.addr) }
+                (action(visit, verb, id, button, html! {}, &format!("efc workers {verb} {}", quoted(id))))
+            }
+            td.name {
+                span.badge.(class) { (worker.describe_state()) }
+                @if let Some(warning) = worker.handover().and_then(|handover| handover.warning()) { small { (warning) } }
             }
             td { (version) }
             td { @if worker.zone.is_empty() { span.muted { "–" } } @else { (worker.zone) } }
-            td.number { (percent(worker.in_ring().then(|| worker.capacity_bytes as f64 / ring_bytes))) }
+            td.number { (percent(share)) }
             td {
                 @for tier in &stats.tiers {
                     div title=(tier.name) {
-                        (ui::gauge(tier.used, tier.capacity)) " "
-                        span.muted {
+                        (ui::gauge(tier.used, tier.capacity))
+                        small {
                             (if tier.name == "memory" { "memory" } else { "disk" })
                             @if tier.pinned > 0 { ", " (show_bytes(tier.pinned)) " pinned" }
                             @if tier.copies > 0 { ", " (show_bytes(tier.copies)) " of copies" }
@@ -101,7 +92,6 @@ fn worker_row(
                 @else if stats.tiers.iter().any(|tier| tier.name != "memory") { span.badge.good { "healthy" } }
                 @else { span.muted { "–" } }
             }
-            td { (action(visit, verb, id, button, html! {}, &format!("efc workers {verb} {}", quoted(id)))) }
         }
     }
 }

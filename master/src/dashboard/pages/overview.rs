@@ -37,10 +37,8 @@ pub struct Overview {
     /// The total capacity of those workers.
     pub capacity_bytes: u64,
     /// The size of the changes that mounts have and origins lack, in bytes.
-    #[serde(default)]
     pub pending_bytes: u64,
     /// The age of the oldest of those changes, in microseconds.
-    #[serde(default)]
     pub pending_age_us: u64,
     /// The data of the charts.
     pub timeline: serde_json::Value,

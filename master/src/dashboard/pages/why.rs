@@ -88,7 +88,7 @@ pub(in crate::dashboard) async fn page(dashboard: &Dashboard, visit: &Visit) -> 
     let choices = html! {
         @for mount in &all[visit.shown(all.len())] {
             tr {
-                th.name scope="row" { a href={ "/why?id=" (mount.id) } { (mount.title()) } }
+                th.name scope="row" { a href={ "/why?id=" (mount.id) } { (mount.title()) } (mounts::place(mount)) }
                 td.name { (mount.status.source) } td { (mounts::state(mount)) }
             }
         }

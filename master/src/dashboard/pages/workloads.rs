@@ -236,7 +236,7 @@ fn name_cells(visit: &Visit, w: &Workload) -> Html {
     html! {
         th.name scope="row" {
             a href=(only(&own)) { (w.title()) }
-            @if !w.pod.is_empty() { small { (w.node) @if !w.pv.is_empty() { " · " (w.pv) } } }
+            @if !w.pod.is_empty() { small { (w.node) @if w.pv.is_empty() { ":" (w.mountpoint) } @else { " · " (w.pv) } } }
         }
         td.name { @if !w.dataset.is_empty() { a href=(only(&[("dataset", &w.dataset)])) { (w.dataset) } } }
     }

@@ -51,6 +51,8 @@ pub(crate) const VERSIONS_MAX: usize = 8;
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a flush waits for the check that the directory of an unlisted file still exists.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the reply to a CREATE stands in for a question about the file's size.
+const CREATE_IS_CURRENT: Duration = Duration::from_millis(100);
 
 /// The most bytes that one COPY_FILE_RANGE copies, so that it cannot starve other requests.
 const COPY_BYTES_MAX: u64 = 64 << 20;
@@ -415,7 +417,10 @@ impl FileIo {
             change.finish(node, freshness.ttl);
             return Ok(offset..offset + len);
         }
-        let now = handle.file.attr().await?;
+        let now = match self.just_created(handle) {
+            Some(node) => node,
+            None => handle.file.attr().await?,
+        };
         if self.meta.notice_replacement(inode, &now) {
             return gone();
         }
@@ -442,6 +447,15 @@ impl FileIo {
             self.kernel.send_later(inode, pages);
         }
         Ok(end..end + len)
+    }
+
+    /// Returns the empty file that `handle` has just created on a NAS. As in Linux's client, the
+    /// server's reply to that says where the first append goes.
+    fn just_created(&self, handle: &Handle) -> Option<Node> {
+        let known = handle.inode.current();
+        let is_recent = known.stamp.is_fresh() && known.stamp.asked.elapsed() < CREATE_IS_CURRENT;
+        let is_new = handle.opening.flags & libc::O_CREAT != 0 && known.attr.size == 0;
+        (is_new && is_recent && !self.source.path_locators()).then(|| known.node())
     }
 
     /// Handles FSYNC.

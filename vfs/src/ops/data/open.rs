@@ -136,11 +136,11 @@ struct OpenNode {
 
 #[derive(Default)]
 struct Tables {
-    handles: HashMap<u64, Arc<Handle>>,
-    nodes: HashMap<u64, OpenNode>,
+    handles: foldhash::HashMap<u64, Arc<Handle>>,
+    nodes: foldhash::HashMap<u64, OpenNode>,
     /// Maps request ids to the handles that the previous mount process opened, because the kernel
     /// may resend those open requests.
-    opened_by: HashMap<u64, u64>,
+    opened_by: foldhash::HashMap<u64, u64>,
     /// The silly renames in flight, with their node ids. The renaming task is responsible for
     /// cleanup, even if the file is closed in the meantime.
     moving: Vec<(u64, SillyRenamed)>,

@@ -106,7 +106,7 @@ impl Passthrough {
             return Err(Error::new(Kind::NotPermitted, "the mount is read-only"));
         }
         let now = inode.current();
-        let is_limited = self.quota.volume_with_io_limits(inode).is_some();
+        let is_limited = self.quota.volume_with_io_limits(inode).is_some() || self.source.peers().is_rate_limited();
         let file = match self.modes.of(inode.id) {
             Some(Some(OpenBacking { file: Some(file), .. })) if !is_intact(&file) => {
                 self.meta.expire_stale_inode(inode);
@@ -177,6 +177,7 @@ impl Passthrough {
         let mode = if is_same { self.modes.of(known.id) } else { None };
         let reason = match mode {
             _ if self.quota.volume_with_io_limits(known).is_some() => "its volume has a limit on reads",
+            _ if self.source.peers().is_rate_limited() => "the mount has a rate limit",
             Some(Some(_)) => return None,
             _ if file.size < BACKING_BYTES_MIN => {
                 return Some(format!("it is below {}", show_bytes(BACKING_BYTES_MIN)));

@@ -7,8 +7,8 @@
 //! and the kernel. A lease's *scope* is the directory, file or subtree that it covers.
 //!
 //! Names, attributes and the pages of open files are invalidated individually. A closed file keeps
-//! its pages until the next open compares versions. On a read-write mount, the kernel caches no
-//! names (see `inodes/known.rs`). `readers.rs` has the recalls of a read-only mount.
+//! its pages until the next open compares versions. On a read-write mount, the kernel's names
+//! must time out (see `inodes/known.rs`). `readers.rs` has the recalls of a read-only mount.
 
 use super::freshness::{LeaseContext, LeaseTarget, Leasing, RequestGuards};
 use crate::Notification;
@@ -193,8 +193,12 @@ impl Recalls {
     async fn invalidate_scope(&self, leasing: &LeaseContext, scope: &Scope) {
         let mut invalidations = Invalidations::default();
         if !matches!(scope, Scope::File(..)) {
-            for dir in leasing.nodes(&self.namespace, scope.dir()) {
-                self.forget_names(&dir, &mut invalidations);
+            let dirs = leasing.nodes(&self.namespace, scope.dir());
+            if matches!(scope, Scope::Dir(_)) {
+                self.meta.await_lent_names(&dirs).await;
+            }
+            for dir in &dirs {
+                self.forget_names(dir, &mut invalidations);
             }
         }
         for inode in self.nodes_in(leasing, scope) {
@@ -265,6 +269,10 @@ impl Recalls {
             overlay.forget(&self.namespace.root().locator(), None).await;
         }
         self.invalidate_in_kernel(invalidations).await;
+        let lent_for = self.namespace.lent_for();
+        if !lent_for.is_zero() {
+            tokio::time::sleep(lent_for).await;
+        }
     }
 
     pub(super) async fn invalidate_in_kernel(&self, invalidations: Invalidations) {
@@ -346,7 +354,7 @@ impl Recalls {
         let name = at.as_ref().map_or_else(|| split(&inode.locator()).1, |d| d.name.clone());
         if self.writes.changes.detach_file(dir, &name).await? {
             match (&self.leasing.strict, at) {
-                // The kernel caches no names, and the directory's lease is recalled too.
+                // The kernel caches no names of files, and the directory's lease is recalled too.
                 (Some(_), Some(d)) => drop(self.namespace.removed(&d.parent, &name, |_, _| None)),
                 (Some(_), None) => {}
                 (None, _) => self.meta.give_up_name(inode),

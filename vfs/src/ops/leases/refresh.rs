@@ -137,6 +137,8 @@ impl Recalls {
                 }
             } else if self.leasing.strict.is_none() || !self.namespace.follows() {
                 tokio::time::sleep(FALLBACK_NAME_TTL).await;
+            } else {
+                self.meta.await_lent_names(&nodes).await;
             }
             for node in &nodes {
                 // Invalidate only the attributes. The pages are invalidated later if the version

@@ -105,6 +105,19 @@ impl Metadata {
         with_others(fetch(inode.current().node(), Some(inode.id)), others).await
     }
 
+    /// Fetches the expired ACLs of a NAS directory beside a lookup in it, if `thread` is about to
+    /// create the name. The create would wait for them.
+    pub(crate) async fn renew_acls(&self, thread: u32, dir: &Inode, guards: &RequestGuards) {
+        let is_writable_nas = self.writes.tree.is_some() && !self.source.path_locators();
+        if !is_writable_nas || guards.is_uncached() || self.cached_acls(dir).is_some() {
+            return;
+        }
+        if self.kernel.downstream.is_creating(thread).await {
+            // The create reports any error.
+            drop(self.acls_of(dir, guards).await);
+        }
+    }
+
     /// Returns the neighbours of `inode` whose lists are missing, if a program seems to be going
     /// through the listing. Files in a local directory are not worth it.
     fn nodes_ahead(&self, inode: &Inode) -> Vec<Entry> {

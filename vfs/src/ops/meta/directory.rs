@@ -15,6 +15,7 @@
 
 use super::list_ahead::ListAhead;
 use super::listing_cache::ListingCache;
+use super::renewals::Renewals;
 use crate::inodes::listing::Listing;
 use crate::inodes::{DirState, Inode};
 use crate::ops::leases::freshness::Leasing;
@@ -75,6 +76,7 @@ pub(crate) struct Directories {
     leasing: Arc<Leasing>,
     pub(crate) cache: Arc<ListingCache>,
     pub(crate) ahead: Arc<ListAhead>,
+    renewals: Arc<Renewals>,
     /// These floors outlive inodes, because the workers may still have older listings.
     refreshed: Mutex<Floors>,
     /// The length of the latest run of new names, and its end.
@@ -95,7 +97,9 @@ impl Directories {
         refreshed.raise(&Bytes::new(), true);
         let cache = Arc::new(ListingCache::new(bytes));
         let ahead = Arc::new(ListAhead::new(source.clone(), leasing.clone(), cache.clone(), may_prefetch));
+        let renewals = Renewals::start(source.clone(), leasing.clone(), cache.clone(), may_prefetch);
         Directories {
+            renewals,
             source,
             overlay,
             leasing,
@@ -175,7 +179,9 @@ impl Directories {
     /// Looks up a name without I/O. Returns `None` if there is no valid listing or attributes are
     /// missing.
     pub(crate) fn find_cached(&self, dir: &Inode, name: &[u8]) -> Option<LookupResult> {
-        let found = self.find_in(dir, name, &*self.cached(dir)?);
+        let listing = self.cached(dir)?;
+        self.renewals.used(dir, &listing);
+        let found = self.find_in(dir, name, &listing);
         let Some(node) = &found.node else {
             // A program that opens a NAS file by name must find what another host has just made.
             let was_listed = dir.dir.as_ref().is_some_and(|state| state.was_listed.load(Relaxed));
@@ -417,9 +423,15 @@ impl Directories {
         if self.adopt_prefetched(dir, &locator).is_some() {
             return true;
         }
+        if !self.ahead.is_enabled {
+            return false;
+        }
         let (least, each) = if self.source.is_index() { INDEXED_PER_LOOKUP } else { (LOOKUPS_MIN, ENTRIES_PER_LOOKUP) };
+        // A job that is spread over many directories would wait for several lookups in each.
+        let is_spread = lookups == 1 && self.ahead.is_spread(dir) && self.ahead.miss(dir);
+        let lookups = if is_spread { least } else { lookups };
         let entries = lookups.saturating_mul(each);
-        if !self.ahead.is_enabled || lookups < least || !lookups.is_power_of_two() || entries / 2 >= ENTRIES_MAX {
+        if lookups < least || !lookups.is_power_of_two() || entries / 2 >= ENTRIES_MAX {
             return false;
         }
         let is_changing = state.names_floor().age() < FILLING.1;
@@ -428,7 +440,10 @@ impl Directories {
         }
         let listed = self.source.list_ahead(&locator, freshness, Duration::ZERO, Wanted::UpTo(entries)).await.pop();
         state.entries_min.store(if listed.is_some() { 0 } else { entries }, Relaxed);
-        listed.map(|(_, listing)| self.cache.insert(&locator, Some(dir.id), listing)).is_some()
+        let Some((_, listing)) = listed else { return false };
+        self.cache.insert(&locator, Some(dir.id), listing.clone());
+        self.ahead.listed(&locator, &listing, is_spread);
+        true
     }
 
     /// Makes a valid listing that was fetched ahead the directory's own.
@@ -543,6 +558,10 @@ impl Directories {
 impl ListingSource for Directories {
     fn listing(&self, dir: &Bytes) -> Option<Arc<Listing>> {
         self.cache.get(dir).map(|cached| cached.listing)
+    }
+
+    fn has_slow_lookups(&self) -> bool {
+        self.overlay.is_some()
     }
 
     async fn prepare_lookup(&self, dir: &Bytes, entry: Entry) {

@@ -47,6 +47,8 @@ const CONCURRENT_LEASES: usize = 128;
 const ENTRY_BYTES: u64 = 512 * SIZE_FACTOR as u64;
 /// The number of subdirectories from which a request for the whole subtree is worth a round trip.
 const SUBTREE_DIRS_MIN: usize = 4;
+/// A program that looks up names in this many subdirectories of one parent counts as walking.
+const SPREAD_DIRS: u32 = 32;
 /// The number of directories whose subdirectories wait to be listed. The last ones are dropped.
 const CURSORS_MAX: usize = 4096;
 /// Nothing is listed ahead while the cache has less room than this.
@@ -111,6 +113,8 @@ impl Walks {
         if self.subtrees.iter().any(|top| cursor.dir.starts_with(top)) {
             return;
         }
+        // Several cursors in one directory would all look at the same entries.
+        self.cursors.retain(|_, other| other.dir != cursor.dir);
         self.triggers += 1;
         self.push((Reverse(self.triggers), vec![u64::MAX]), cursor);
     }
@@ -188,6 +192,12 @@ impl ListAhead {
         self.advance();
     }
 
+    /// Records the first lookup in `dir`, and returns whether many of its siblings have had one.
+    pub(crate) fn is_spread(&self, dir: &Inode) -> bool {
+        let Some(dentry) = dir.dentry() else { return false };
+        dentry.parent.dir.as_ref().is_some_and(|parent| parent.count_visit() >= SPREAD_DIRS)
+    }
+
     /// Records that a program waits for the listing of `dir`. Returns whether it seems to walk.
     pub(crate) fn miss(self: &Arc<Self>, dir: &Inode) -> bool {
         let may_prefetch = self.is_enabled && !self.source.peers().is_rate_limited();
@@ -215,7 +225,9 @@ impl ListAhead {
         walks.typical = cost(listing);
         if is_walking {
             walks.earn(cost(listing) / MISS_SHARE);
-            walks.trigger(Cursor { dir: locator.clone(), position: 0, subtree: Subtree::Untried });
+            if !listing.subdirs().is_empty() {
+                walks.trigger(Cursor { dir: locator.clone(), position: 0, subtree: Subtree::Untried });
+            }
             drop(walks);
             self.advance();
         }

@@ -2,7 +2,8 @@
 //!
 //! Listings lack modes and owners, so each lookup needs the metadata of its object. Programs such
 //! as `rm -r`, `ls -l` and `tar` list a directory and then look its entries up in that order. A
-//! lookup that continues such a run also fetches the attributes of the next files.
+//! lookup that continues such a run also fetches the attributes of the next files. It does so once
+//! for each file, so that a store that is too busy to answer gets no more requests for that.
 
 use super::Metadata;
 use super::directory::LookupResult;
@@ -12,17 +13,21 @@ use crate::inodes::listing::Listing;
 use crate::ops::leases::freshness::RequestGuards;
 use bytes::Bytes;
 use efc_common::Result;
-use efc_common::node::{Entry, FileKind, Node};
-use futures::future::{join, join_all};
+use efc_common::node::{Entry, FileKind};
+use futures::future::{Either, join_all, select};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The number of entries by which a lookup looks ahead.
 const ENTRIES_AHEAD: usize = 64;
-/// How long a lookup waits for the attributes of other files. Its guards must outlast those
-/// requests, so that a recall invalidates what they have cached.
-const AHEAD_TIMEOUT: Duration = Duration::from_secs(1);
+/// Once a lookup has its own attributes, it waits as long again for those of other files, within
+/// these limits. Its guards must outlast those requests, so that a recall invalidates what they
+/// have cached.
+const AHEAD_WAIT_MIN: Duration = Duration::from_secs(1);
+const AHEAD_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Returns the entries after `name` that are missing something, if a program seems to be going
 /// through the listing. It then has not skipped the entry before. Only those that it `counts`
@@ -42,7 +47,14 @@ pub(crate) fn entries_ahead(
 
 /// Runs a request's `own` fetch together with those for the entries ahead.
 pub(crate) async fn with_others<T>(own: impl Future<Output = T>, others: impl Iterator<Item: Future>) -> T {
-    join(own, tokio::time::timeout(AHEAD_TIMEOUT, join_all(others))).await.0
+    let begun = Instant::now();
+    match select(pin!(own), pin!(join_all(others))).await {
+        Either::Left((result, others)) => {
+            _ = tokio::time::timeout(begun.elapsed().clamp(AHEAD_WAIT_MIN, AHEAD_WAIT_MAX), others).await;
+            result
+        }
+        Either::Right((_, own)) => own.await,
+    }
 }
 
 impl Metadata {
@@ -100,15 +112,21 @@ impl Metadata {
             Some(_) => ahead = self.files_ahead(dir, name, &listing, guards),
             None => {}
         }
-        with_others(directories.complete(found), ahead.into_iter().map(|node| overlay.complete(node))).await
+        let others = ahead.clone().into_iter().map(|file| overlay.complete(file.node));
+        let found = with_others(directories.complete(found), others).await;
+        let failed = ahead.iter().rfind(|file| overlay.complete_now(&file.node, listing.stamp()).is_none());
+        if let Some(position) = failed.and_then(|file| listing.position(&file.name, true))
+            && let Some(state) = &dir.dir
+        {
+            state.failed_ahead.fetch_max(position, Relaxed);
+        }
+        found
     }
 
     /// Returns the files after `name` whose attributes are missing, if a program seems to be going
     /// through the listing.
-    fn files_ahead(&self, dir: &Inode, name: &[u8], listing: &Listing, guards: &RequestGuards) -> Vec<Node> {
-        if !dir.dir.as_ref().is_some_and(|state| state.was_listed.load(Relaxed)) {
-            return Vec::new();
-        }
+    fn files_ahead(&self, dir: &Inode, name: &[u8], listing: &Listing, guards: &RequestGuards) -> Vec<Entry> {
+        let Some(state) = dir.dir.as_ref().filter(|state| state.was_listed.load(Relaxed)) else { return Vec::new() };
         let Some(overlay) = &self.writes.overlay else { return Vec::new() };
         let locator = dir.locator();
         let stamp = listing.stamp();
@@ -118,6 +136,29 @@ impl Metadata {
         };
         let files = entries_ahead(listing, name, |e| e.node.attr.kind != FileKind::Directory, is_missing);
         let is_leased = |e: &Entry| self.leasing.guard_entry(guards, dir, &e.name, &e.node, guards.freshness.stamp());
-        files.into_iter().filter(is_leased).map(|e| e.node).collect()
+        let is_untried = |e: &Entry| listing.position(&e.name, true) > Some(state.failed_ahead.load(Relaxed));
+        files.into_iter().filter(is_untried).filter(is_leased).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+    use tokio::time::sleep;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_for_other_files_follows_the_speed_of_the_store() {
+        for (own_ms, other_ms, is_awaited) in
+            [(5, 900, true), (5, 1200, false), (3000, 5000, true), (9000, 15_000, false)]
+        {
+            let has_arrived = Cell::new(false);
+            let other = async {
+                sleep(Duration::from_millis(other_ms)).await;
+                has_arrived.set(true);
+            };
+            with_others(sleep(Duration::from_millis(own_ms)), std::iter::once(other)).await;
+            assert_eq!(has_arrived.get(), is_awaited, "{own_ms} ms and {other_ms} ms");
+        }
     }
 }

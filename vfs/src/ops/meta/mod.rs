@@ -5,11 +5,13 @@ pub(super) mod directory;
 pub(super) mod guards;
 mod hidden_modes;
 pub(super) mod invalidate;
+pub(super) mod lending;
 pub(super) mod links;
 pub(super) mod list_ahead;
 pub(super) mod listing_cache;
 pub(super) mod lookup;
 pub(super) mod peek;
+mod renewals;
 pub(super) mod replaced;
 pub(super) mod rewritten;
 pub(super) mod times;
@@ -37,6 +39,7 @@ use efc_common::task::TaskGroup;
 use efc_common::user::Actor;
 use efc_common::{Error, Kind, Result};
 use invalidate::Outdated;
+use lending::Lending;
 use links::Links;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,6 +61,7 @@ pub(crate) struct Metadata {
     /// Whether only the names of directories are cached, so that every open asks the origin.
     pub(crate) is_close_to_open: bool,
     pub(crate) acls: AclCache,
+    pub(crate) lending: Lending,
     pub(crate) links: Links,
     pub(crate) unread: UnreadFiles,
     pub(crate) namespace: Arc<Namespace>,
@@ -246,6 +250,9 @@ impl Metadata {
                 Some(state) if self.leasing.of_reader().is_some() && guards.is_some() && !differs_by_user => {
                     self.renew_name(state, entry.entry_ttl.min(state.names_remaining()), stamp)
                 }
+                Some(state) if inode.dir.is_some() && self.lends_names() => {
+                    self.lend_name(state, state.names_remaining())
+                }
                 _ => Duration::ZERO,
             };
             return Some((EntryOut { entry_ttl, ..entry }, guards));
@@ -311,7 +318,12 @@ impl Metadata {
                 if let Some(state) = &dir.dir
                     && inode.was_known()
                 {
-                    entry.entry_ttl = self.renew_name(state, entry.entry_ttl, found.stamp);
+                    let may_lend = inode.dir.is_some() && self.lends_names() && !guards.is_uncached();
+                    entry.entry_ttl = if may_lend && !state.outdates(found.stamp) {
+                        self.lend_name(state, found.stamp.of(&dir.current().attr).remaining())
+                    } else {
+                        self.renew_name(state, entry.entry_ttl, found.stamp)
+                    };
                 }
                 entry
             }

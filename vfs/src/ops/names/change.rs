@@ -527,6 +527,12 @@ impl Edits {
         };
         drop(no_opens);
         self.quota.credit_removal(&to.dir, replaced);
+        if let Some((old, new)) = from.dir.dir.as_ref().zip(to.dir.dir.as_ref())
+            && (node.attr.kind == FileKind::Directory || mode == RenameMode::Exchange)
+        {
+            new.take_lent(old);
+            old.take_lent(new);
+        }
         if mode == RenameMode::Exchange {
             let back = self.source.lookup(&from_dir, &from.name).await?;
             self.namespace.exchanged((&from.dir, &from.name, back.locator), (&to.dir, &to.name, node.locator.clone()));

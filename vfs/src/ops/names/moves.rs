@@ -106,6 +106,7 @@ impl Edits {
         for batch in self.meta.outdate_tree(&top).chunks(NOTIFICATIONS_MAX) {
             join_all(batch.iter().map(|inode| self.kernel.invalidate_size(inode))).await;
         }
+        self.meta.protect_lent_names(&top).await;
         for file in &open {
             if let Err(e) = self.kernel.invalidate_all_pages(file).await {
                 warn!(path = file.path(), error = %e, "cannot invalidate the kernel's pages; they may be stale");

@@ -87,7 +87,9 @@ impl Recovery {
     /// Fails if the origin does not respond.
     pub(crate) async fn restore(&self, state: state::Checkpoint, files: HashMap<u64, OwnedFd>) -> Result<()> {
         let Some(failover) = &self.handover.failover else { return Ok(()) };
-        if let Some(root) = &self.namespace.root().dir {
+        if let Some(root) = &self.namespace.root().dir
+            && !(self.leasing.strict.is_some() && self.namespace.follows())
+        {
             root.note_renewal();
         }
         for at in &state.absent {

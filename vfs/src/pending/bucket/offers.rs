@@ -127,7 +127,7 @@ pub(super) struct Offers {
     held: Arc<HeldTotals>,
     small_files: Semaphore,
     large_files: Semaphore,
-    /// When the last large file was stored.
+    /// When the last large file was stored, or a part of one was sent.
     last_save: Mutex<Instant>,
     paused_until: Mutex<Instant>,
     is_exiting: watch::Sender<bool>,
@@ -246,7 +246,7 @@ impl Offers {
         let Some(peers) = self.peers.get().cloned() else { return };
         let is_large = Class::of_file(offer.node.attr.size) == Class::Large;
         if is_large && !is_log {
-            *self.last_save.lock() = Instant::now();
+            self.note_save();
         }
         let offer = Arc::new(offer);
         {
@@ -279,6 +279,11 @@ impl Offers {
         while self.space.free_bytes() >= self.held.bytes.load(Relaxed) && !self.space.is_disk_full() {
             sleep(POLL).await;
         }
+    }
+
+    /// Records that a save is going on. A slow writer has no part in flight for most of the time.
+    pub(super) fn note_save(&self) {
+        *self.last_save.lock() = Instant::now();
     }
 
     /// Returns whether offers should leave the CPU and the network to a save.

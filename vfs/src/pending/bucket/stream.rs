@@ -402,6 +402,7 @@ impl Core {
             _ => None,
         };
         let Some(stream) = &mut inner.stream else { return false };
+        self.offers.note_save();
         let objects = self.store.objects.clone();
         let locator = stream.upload.locator.clone();
         let receipts = stream.receipts.clone();

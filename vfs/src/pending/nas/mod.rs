@@ -60,8 +60,6 @@ use unsent::Unsent;
 const BYTES_MAX: u64 = 128 << 20;
 /// The most steps in the queue, for the same reason.
 const STEPS_MAX: usize = 1024;
-/// A file with this much unsent data starts to send it. Its next batch grows meanwhile.
-const STREAM_BYTES: u64 = 4 << 20;
 /// These limits keep it cheap to find an operation in a batch, and to record it.
 const BATCH_OPERATIONS_MAX: usize = 256;
 const EXTENTS_MAX: usize = 128;
@@ -273,8 +271,8 @@ impl LogCore {
     /// Releases the node's batch if it is worth sending, or has to be.
     fn release_if_due(self: &Arc<Self>, state: &mut LogState, id: u64) {
         let Some(node) = state.nodes.get(&id) else { return };
-        let most = self.bytes_max.load(Relaxed) / 4;
-        let enough = if node.steps == 0 { STREAM_BYTES.min(most) } else { most };
+        // Each batch costs a COMMIT, for which the next one waits.
+        let enough = self.bytes_max.load(Relaxed) / 4;
         if node.is_closed || node.batch.len() >= BATCH_OPERATIONS_MAX || node.batch_bytes() >= enough {
             state.release(id);
             self.start_steps(state);

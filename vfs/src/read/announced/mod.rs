@@ -40,7 +40,7 @@ const ITEMS_BUDGET_SHARE: u64 = 8;
 /// The concurrent loads of all announcements. They leave a quarter of a worker's fetch slots to
 /// other reads.
 const LOADS_MAX: usize = 192;
-/// The bytes that may be loading from a source with a rate limit, where other reads queue behind.
+/// The most bytes that may be loading from a source with a rate limit.
 const RATE_LIMITED_BYTES: u64 = 8 << 20;
 /// An announcement without a read for this long gives back what it has beyond its share.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
@@ -340,10 +340,13 @@ impl Announcements {
 
     fn fill_window(self: &Arc<Self>, announcement: &Arc<Announcement>, progress: &mut WindowState) {
         let own_loads = LOADS_MAX.div_ceil(self.sharers(announcement));
-        let is_rate_limited = self.reader.source.peers().is_rate_limited();
+        let rates = self.reader.source.peers().rates();
+        let loading_max = rates.ahead_bytes().clamp(1, RATE_LIMITED_BYTES);
+        let loads_max = if rates.requests == 0 { usize::MAX } else { rates.requests.div_ceil(4) as usize };
         while !progress.is_closed
             && (progress.loads < own_loads || self.loads.load(Relaxed) < LOADS_MAX)
-            && !(is_rate_limited && self.loading_bytes.load(Relaxed) >= RATE_LIMITED_BYTES)
+            && !(rates.is_limited() && self.loading_bytes.load(Relaxed) >= loading_max)
+            && self.loads.load(Relaxed) < loads_max
             && self.has_room(announcement)
             && let Some(position) = progress.order.most_wanted()
         {
@@ -391,6 +394,8 @@ impl Announcements {
         let _entered = self.reader.runtime.enter();
         self.reader.tasks.spawn(async move {
             let is_loaded = loads.await.into_iter().all(|is_loaded| is_loaded);
+            // The load keeps its place until the rate limits allow what it has fetched.
+            me.reader.source.await_debts().await;
             let progress = &mut *owner.progress.lock();
             progress.loads -= 1;
             me.loads.fetch_sub(1, Relaxed);

@@ -13,13 +13,10 @@ const NEAR: usize = 16;
 const ORDERED_MIN: usize = 8;
 /// After this many large files in order, read-ahead continues into the next ones by itself.
 const ORDERED_LARGE_MIN: usize = 3;
-/// The maximum window size in files. The window grows by two files per read.
+/// The maximum window size in files.
 pub(super) const WINDOW_MAX: usize = 256;
 /// Each random read allows this many prefetches.
 pub(super) const PREFETCHES_PER_READ: usize = 32;
-/// After this many misses on files that were read before, assume that the directory was evicted and
-/// start over.
-const REPEATS_MAX: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FileState {
@@ -50,7 +47,6 @@ pub(super) struct DirPredictor {
     pub(super) read_bytes: u64,
     /// Whether the latest read was that of a large file.
     is_large: bool,
-    repeats: usize,
     /// The index of the latest read.
     latest: usize,
     /// Increases by one for each read in order, and halves for each read out of order.
@@ -72,17 +68,16 @@ impl DirPredictor {
         self.files.len()
     }
 
-    /// Records a read whose data came from the origin, either directly or through a prefetch.
-    /// Returns whether it is the file's first.
+    /// Returns whether a file has not been read yet.
+    pub(super) fn awaits(&self, index: usize) -> bool {
+        self.files.get(index).is_some_and(|file| *file != FileState::Read)
+    }
+
+    /// Records a read that has waited, or would have without a prefetch. Returns whether it is the
+    /// file's first.
     pub(super) fn read(&mut self, index: usize, bytes: u64) -> bool {
         match std::mem::replace(&mut self.files[index], FileState::Read) {
-            FileState::Read => {
-                self.repeats += 1;
-                if self.repeats > REPEATS_MAX {
-                    *self = DirPredictor::new(self.files.len());
-                }
-                return false;
-            }
+            FileState::Read => return false,
             FileState::Prefetched => self.ahead_bytes = self.ahead_bytes.saturating_sub(bytes),
             FileState::Cached | FileState::Untouched => {}
         }
@@ -135,10 +130,16 @@ impl DirPredictor {
         Some(if self.streak >= ORDERED_MIN { Pattern::Strided } else { Pattern::Shuffled })
     }
 
-    /// Predicts the files that follow the last read. `take` gets a file's index and the current
-    /// `ahead_bytes`. It returns the number of bytes that it will fetch, or `None` to stop for now.
-    pub(super) fn window(&mut self, mut take: impl FnMut(usize, u64) -> Option<u64>) {
-        (self.latest..self.files.len()).take(WINDOW_MAX.min(2 * self.streak)).all(|at| self.offer(at, &mut take));
+    /// Predicts the files that follow the last read, and `growth` more for each read in order.
+    /// `take` gets a file's index and the current `ahead_bytes`. It returns the number of bytes
+    /// that it will fetch, or `None` to stop for now.
+    pub(super) fn window(&mut self, growth: usize, mut take: impl FnMut(usize, u64) -> Option<u64>) {
+        let length = WINDOW_MAX.min(growth * self.streak);
+        // A window is refilled a quarter at a time, which makes batches.
+        let mark = self.files.get(self.latest + length / 4 * 3);
+        if !matches!(mark, Some(FileState::Prefetched | FileState::Cached)) {
+            (self.latest..self.files.len()).take(length).all(|at| self.offer(at, &mut take));
+        }
     }
 
     /// Makes the sweep look at all files again.
@@ -158,7 +159,8 @@ impl DirPredictor {
         let start = *self.sweep_start.get_or_insert(self.latest);
         while *steps > 0 && self.swept < count {
             let index = (start + self.swept) % count;
-            let is_taken = !is_wanted(index) || self.offer(index, &mut take);
+            let is_taken =
+                self.files[index] != FileState::Untouched || !is_wanted(index) || self.offer(index, &mut take);
             (*steps, self.swept) = if is_taken { (*steps - 1, self.swept + 1) } else { (0, self.swept) };
         }
         self.swept == count
@@ -198,7 +200,7 @@ mod tests {
             let take = |index, ahead| (ahead < most).then(|| assert!(prefetched.insert(index))).map(|()| 1);
             match pattern {
                 Some(Pattern::Shuffled) => _ = predictor.sweep(&mut { PREFETCHES_PER_READ }, |_| true, take),
-                Some(_) => predictor.window(take),
+                Some(_) => predictor.window(2, take),
                 None => {}
             }
         }

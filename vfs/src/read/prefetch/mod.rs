@@ -1,54 +1,44 @@
-//! Fetches data that no program has asked for yet (decisions 0019, 0032 and 0052).
+//! Fetches data that no program has asked for yet (`docs/design/prefetch.md`).
 //!
-//! The read path reports each read here, and three signals lead to prefetches:
+//! The read path reports each read here. Three predictors turn the reads into lists of items:
 //!
-//! - `directory` and `tree` predict files from the misses in their directory and around it. Cache
-//!   hits are recorded, but cause no prefetches.
+//! - `directory` and `tree` predict files from the reads in their directory and around it. There is
+//!   one such predictor for each [`Aim`].
 //! - [`Blocks`] predicts the rest of a large file whose reads are scattered.
 //! - `shards` predicts the next large files of a directory, for the mount's read-ahead memory.
 //!
-//! [`share`] limits the first two by how much of the data the whole cluster is consuming.
-//!
-//! `send` asks the workers that own the predicted data to fetch it. `locate` saves the requests for
-//! small files that a worker on this host has already, and `follow` saves the round trips for those
-//! on other hosts.
+//! [`share`] limits the first two by how much of the data the whole cluster is consuming, and
+//! `scheduler` sends their lists.
 
 mod directory;
-mod follow;
-mod locate;
-mod send;
+mod scheduler;
 mod shards;
 mod tree;
 
-use super::{Reader, TIMESTAMP_GRANULARITY_MAX};
+use super::Reader;
 use crate::inodes::listing::Listing;
 use crate::inodes::{Dentry, Inode};
 use crate::read::activity::{FetchTrace, ReadCall};
-use crate::share::{self, Blocks};
+use crate::share::{self, Blocks, Pause};
 use crate::streams::PART_BYTES;
 use async_trait::async_trait;
 use bytes::Bytes;
 use directory::Pattern;
-use efc_client::peers::FileRef;
-use efc_common::block::{PREFETCH_FILE_BYTES_MAX, SEGMENT_BYTES};
+use efc_client::peers::{HostCopy, PrefetchItem};
+use efc_common::block::{BLOCK_BYTES, PREFETCH_FILE_BYTES_MAX, SEGMENT_BYTES};
 use efc_common::id::ContentId;
-use efc_common::node::{Entry, FileKind, Node, Time};
+use efc_common::node::{Entry, Node};
 use efc_common::usage::ReadTier;
-use follow::Follower;
-use locate::Locator;
-use parking_lot::Mutex;
-use send::{Prefetch, Reason};
+use parking_lot::{Mutex, MutexGuard};
+use scheduler::{FileRoute, LIST_ITEMS, Prefetch, Reason, Urgency};
+use std::cell::LazyCell;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
-use tree::{Candidate, Predictor};
+use tree::{Candidate, Demand, Predictor};
 
-/// The length of the queue of prefetches. Sweeps leave half of it to ordered reads.
-const QUEUE_FILES: usize = 256;
-/// Reads say nothing about those that follow a time without misses of this length.
-const IDLE: Duration = Duration::from_secs(600);
+/// How many blocks of scattered files may wait in a lane.
+const BLOCKS_QUEUED_MAX: usize = 192;
 /// A sweep of more files than this does not fetch their attributes. Most of them would expire or be
 /// evicted before their lookup.
 const LOOKUPS_MAX: usize = 32_768;
@@ -61,6 +51,9 @@ pub trait ListingSource: Send + Sync + 'static {
     /// Returns the cached listing of the directory with the locator `dir`. A stale listing is
     /// harmless, because versions that no longer exist are not fetched.
     fn listing(&self, dir: &Bytes) -> Option<Arc<Listing>>;
+
+    /// Returns whether a lookup may have to wait although its directory is listed.
+    fn has_slow_lookups(&self) -> bool;
 
     /// Fetches whatever a lookup of `entry` would have to wait for.
     async fn prepare_lookup(&self, dir: &Bytes, entry: Entry);
@@ -81,16 +74,30 @@ pub enum Obstacle {
     Sample(f64),
 }
 
+/// Which wait a predictor of files saves. Each learns only from the reads that have had that wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Aim {
+    /// The origin's answer. The files' owners fetch them.
+    #[default]
+    Origin,
+    /// A request to a worker. Files that are cached come nearer, and no others are fetched.
+    Worker,
+    /// The attributes that a listing lacks.
+    Lookup,
+}
+
 /// Prefetches for one source.
 pub struct Prefetcher {
     reader: Arc<Reader>,
     listing_source: Arc<dyn ListingSource>,
-    predictor: Mutex<Predictor>,
-    locator: Mutex<Locator>,
-    follower: Mutex<Follower>,
-    last_miss: Mutex<Instant>,
+    /// One for each [`Aim`].
+    predictors: [Mutex<Predictor>; 3],
+    /// One for each [`Urgency`].
+    lanes: [mpsc::Sender<Prefetch>; 2],
+    lookups: mpsc::Sender<(Bytes, Entry)>,
+    /// Begins when this host's worker has no room for a copy.
+    copy_pause: Mutex<Pause>,
     obstacle: Mutex<Option<Obstacle>>,
-    queue: mpsc::Sender<Prefetch>,
     ahead_max: u64,
 }
 
@@ -98,22 +105,28 @@ impl Prefetcher {
     /// Starts a prefetcher that fetches at most `ahead_max` unread bytes for each directory,
     /// tree or large file.
     pub fn start(reader: Arc<Reader>, listing_source: Arc<dyn ListingSource>, ahead_max: u64) -> Arc<Prefetcher> {
-        let (queue, queued) = mpsc::channel(QUEUE_FILES);
-        let last_miss = Instant::now().into();
-        let me = Prefetcher {
+        let (soon, queued_soon) = mpsc::channel(LIST_ITEMS);
+        let (later, queued_later) = mpsc::channel(LIST_ITEMS);
+        let (lookups, queued_lookups) = mpsc::channel(LIST_ITEMS);
+        let me = Arc::new(Prefetcher {
             reader,
             listing_source,
-            predictor: Mutex::default(),
-            locator: Mutex::default(),
-            follower: Mutex::default(),
-            last_miss,
+            predictors: [Aim::Origin, Aim::Worker, Aim::Lookup].map(|aim| Predictor::new(aim).into()),
+            lanes: [soon, later],
+            lookups,
+            copy_pause: Mutex::default(),
             obstacle: Mutex::default(),
-            queue,
             ahead_max,
-        };
-        let me = Arc::new(me);
-        me.reader.tasks.spawn(send::send_all(Arc::downgrade(&me), queued));
+        });
+        let tasks = &me.reader.tasks;
+        tasks.spawn(scheduler::run_lane(Arc::downgrade(&me), Urgency::Soon, queued_soon));
+        tasks.spawn(scheduler::run_lane(Arc::downgrade(&me), Urgency::Later, queued_later));
+        tasks.spawn(scheduler::run_lookups(Arc::downgrade(&me), queued_lookups));
         me
+    }
+
+    fn predictor(&self, aim: Aim) -> MutexGuard<'_, Predictor> {
+        self.predictors[aim as usize].lock()
     }
 
     /// Returns why the latest misses were not prefetched, if anything is in the way.
@@ -142,42 +155,14 @@ impl Prefetcher {
                 self.load_next_shards(call.thread, inode, range.end, bytes, is_miss);
             }
         } else if let Some(dentry) = (range.start == 0).then(|| inode.dentry()).flatten() {
+            // A disk has no locations that would save the request.
+            let is_avoidable = |fetch: &FetchTrace| fetch.tier == ReadTier::RemoteWorker || fetch.stages.disk_us == 0;
             if is_miss {
                 self.missed(call.thread, inode, &dentry);
             } else {
-                self.hit(&dentry, size);
-            }
-            match fetch {
-                None => self.locator.lock().saved(),
-                Some(FetchTrace { tier: ReadTier::LocalWorker, stages, .. }) if stages.disk_us == 0 => {
-                    self.locate_neighbours(inode, &dentry);
-                }
-                Some(_) => {}
-            }
-            let is_far = fetch.is_some_and(|fetch| fetch.tier == ReadTier::RemoteWorker);
-            if is_far || self.follower.lock().follows(dentry.parent.id) {
-                self.follow(call.thread, inode, &dentry, is_far);
+                self.hit(call.thread, inode, &dentry, fetch.is_some_and(is_avoidable));
             }
         }
-    }
-
-    fn follow(&self, thread: u32, inode: &Inode, dentry: &Dentry, is_far: bool) {
-        let Some((listing, index)) = self.place(inode, dentry) else { return };
-        let reader = self.reader.clone();
-        let mut memory = self.memory_ahead();
-        let room = if is_far { memory / inode.size().max(1) } else { 0 };
-        let Some(next) = self.follower.lock().read(dentry.parent.id, index, room as usize) else { return };
-        let dir = dentry.parent.locator();
-        let entries = (next.start..next.end.min(listing.count())).map(|index| listing.get(index));
-        let small = entries.filter(|entry| is_small(entry.node.attr.size) && self.is_stable(&entry.node));
-        let far = small
-            .map(|entry| reader.source.file_to_prefetch(&dir, entry))
-            .filter(|file| reader.source.peers().is_far(file));
-        let fits = |file: &FileRef| memory.checked_sub(file.size).map(|left| memory = left).is_some();
-        let files = Vec::from_iter(far.take_while(fits));
-        reader.to_prefetch.lock().extend(files.iter().map(|file| file.content));
-        let _entered = self.reader.runtime.enter();
-        self.reader.tasks.spawn(async move { reader.gather(&files, thread).await });
     }
 
     /// Returns how many bytes may be loaded into this process ahead of one reader.
@@ -185,26 +170,21 @@ impl Prefetcher {
         self.reader.config.lock().readahead_bytes.min(self.reader.budget.total() / 2).min(self.ahead_max)
     }
 
-    fn locate_neighbours(&self, inode: &Inode, dentry: &Dentry) {
+    /// Records that a small file was read from a cache, with or without a request.
+    fn hit(self: &Arc<Self>, thread: u32, inode: &Inode, dentry: &Dentry, was_requested: bool) {
+        let dir = dentry.parent.locator();
+        let knows = |aim| self.predictor(aim).knows(&dir);
+        if !was_requested && !knows(Aim::Origin) && !knows(Aim::Worker) {
+            return;
+        }
         let Some((listing, index)) = self.place(inode, dentry) else { return };
-        let Some(group) = self.locator.lock().requested(dentry.parent.id, index) else { return };
-        let source = self.reader.source.clone();
-        let dir = dentry.parent.locator();
-        self.reader.tasks.spawn(async move {
-            let entries = (group.start..group.end.min(listing.count())).map(|index| listing.get(index));
-            let small = entries.filter(|e| e.node.attr.kind == FileKind::File && is_small(e.node.attr.size));
-            if let Err(e) = source.peers().locate(small.map(|e| source.peers().file(e.node, &dir, &e.name))).await {
-                tracing::debug!(error = %e, "a worker did not locate files");
-            }
-        });
-    }
-
-    /// Records that a small file was read from a cache, so that it does not look skipped.
-    fn hit(&self, dentry: &Dentry, size: u64) {
-        let dir = dentry.parent.locator();
-        let is_known = self.predictor.lock().knows(&dir);
-        if let Some(index) = is_known.then(|| self.listing_source.listing(&dir)?.index_of(&dentry.name)).flatten() {
-            self.predictor.lock().with_dir_predictor(&dir, index, |dir_predictor| dir_predictor.hit(index, size));
+        // The file must not look skipped.
+        for aim in [Aim::Origin, Aim::Lookup] {
+            self.predictor(aim).with_dir_predictor(&dir, index, |dir_predictor| dir_predictor.hit(index, inode.size()));
+        }
+        // A read that a prediction has saved its request moves the window on.
+        if was_requested || self.predictor(Aim::Worker).awaits(&dir, index) {
+            self.predict(Aim::Worker, thread, dentry, &listing, index);
         }
     }
 
@@ -227,22 +207,50 @@ impl Prefetcher {
                 self.listing_source.listing(&dentry.parent.locator()).is_none().then_some(Obstacle::Unlisted);
             return;
         };
-        let reader = &self.reader;
-        let mut predictor = self.predictor.lock();
-        if std::mem::replace(&mut *self.last_miss.lock(), Instant::now()).elapsed() > IDLE {
-            predictor.forget();
-        }
         // A parallel reader may have caused a prefetch of this file while it was being read. Cancel
         // that prefetch, so that the mount does not load the file again.
-        reader.to_prefetch.lock().remove(&inode.current().id(reader.source.id()));
+        self.reader.cancel_prefetches([inode.current().id(self.reader.source.id())]);
+        // The neighbours are probably as new, and a sweep would skip them for good.
+        if !self.is_stable(&listing.get(index).node) {
+            return;
+        }
+        self.predict(Aim::Origin, thread, dentry, &listing, index);
+        if self.listing_source.has_slow_lookups() {
+            self.predict(Aim::Lookup, thread, dentry, &listing, index);
+        }
+    }
+
+    /// Tells one predictor that the file `index` of `listing` was read, and queues what it lists.
+    fn predict(self: &Arc<Self>, aim: Aim, thread: u32, dentry: &Dentry, listing: &Listing, index: usize) {
+        if self.reader.source.peers().is_rate_limited() {
+            return;
+        }
+        let mut predictor = self.predictor(aim);
         let Some(scope) = self.enter(&mut predictor, dentry) else { return };
         let listings = |dir: &Bytes| self.listing_source.listing(dir);
-        let outcome = predictor.read(scope, &listing, index, &listings, &mut |file| self.queue_file(file, thread));
-        self.note_share(outcome.share);
-        for (dir, extent, files) in outcome.reports {
-            let set = ContentId::of(&[&dir, &[extent as u8]]);
+        let host = LazyCell::new(|| self.host());
+        let mut take = |file: Candidate| match aim {
+            Aim::Lookup => self.queue_lookup(file),
+            _ => self.queue_file(file, aim, *host, thread),
+        };
+        let outcome = predictor.read(scope, listing, index, &listings, &mut take);
+        drop(predictor);
+        if aim == Aim::Origin {
+            self.note_share(outcome.share);
+        }
+        // Each mount has attributes of its own, so the reads of others say nothing about them.
+        for (dir, extent, files) in outcome.reports.into_iter().filter(|_| aim != Aim::Lookup) {
+            let set = ContentId::of(&[&dir, &[extent as u8, aim as u8]]);
             let me = self.clone();
-            self.report(set, files, move |total| me.predictor.lock().answered(&dir, extent, total));
+            self.report(set, files, move |total| me.predictor(aim).answered(&dir, extent, total));
+        }
+    }
+
+    fn host(&self) -> Host {
+        Host {
+            has_worker: self.reader.source.peers().has_host_worker(),
+            has_room: !self.copy_pause.lock().lasts(),
+            memory_bytes: self.memory_ahead(),
         }
     }
 
@@ -268,39 +276,64 @@ impl Prefetcher {
     }
 
     /// Queues a file. See [`tree::Take`] for the result.
-    fn queue_file(&self, candidate: Candidate, thread: u32) -> Option<u64> {
-        let Candidate { dir, entry, index, pattern, of_files, ahead_bytes } = candidate;
-        if pattern == Pattern::Shuffled && self.queue.capacity() <= QUEUE_FILES / 2 {
+    fn queue_file(&self, candidate: Candidate, aim: Aim, host: Host, thread: u32) -> Option<u64> {
+        let size = candidate.entry.node.attr.size;
+        let is_whole = is_small(size) || aim == Aim::Origin && candidate.pattern == Pattern::Shuffled;
+        // A window of large files would be huge.
+        if size == 0 || !is_whole || !self.is_stable(&candidate.entry.node) {
+            return Some(0);
+        }
+        let mut route = if is_small(size) { host.route(aim, &candidate) } else { FileRoute::default() };
+        if aim == Aim::Worker && route == FileRoute::default() {
             return None;
         }
-        let slot = self.queue.try_reserve().ok()?;
+        let Candidate { dir, entry, index, pattern, ahead_bytes, .. } = candidate;
+        let is_beyond = |limit| ahead_bytes.saturating_add(size) > limit;
+        if aim == Aim::Origin {
+            route.to_memory &= !is_beyond(host.memory_bytes);
+        }
+        if aim == Aim::Origin && is_beyond(self.ahead_max) || route.to_memory && is_beyond(host.memory_bytes) {
+            return None;
+        }
+        let urgency = if pattern == Pattern::Ordered { Urgency::Soon } else { Urgency::Later };
+        let blocks = size.div_ceil(BLOCK_BYTES.into()).min(LIST_ITEMS as u64 / 2);
+        let slots = self.lanes[urgency as usize].try_reserve_many(blocks as usize).ok()?;
+        let file = self.reader.source.file_to_prefetch(dir, entry);
+        if aim == Aim::Worker && self.reader.source.peers().is_located(file.content) {
+            return Some(0);
+        }
+        if urgency == Urgency::Soon || route.to_memory {
+            self.reader.to_prefetch.lock().insert(file.content);
+        }
+        for (slot, offset) in slots.zip((0..size).step_by(BLOCK_BYTES as usize)) {
+            let item = PrefetchItem { file: file.clone(), offset, may_fetch: aim == Aim::Origin };
+            slot.send(Prefetch { item, route, reason: Reason::Neighbour { dir: dir.clone(), index, aim }, thread });
+        }
+        Some(size)
+    }
+
+    /// Queues the lookup of a file. See [`tree::Take`] for the result.
+    fn queue_lookup(&self, Candidate { dir, entry, pattern, of_files, ahead_bytes, .. }: Candidate) -> Option<u64> {
         let size = entry.node.attr.size;
-        // A window of large files would be huge.
-        if size == 0 || !is_small(size) && pattern != Pattern::Shuffled || !self.is_stable(&entry.node) {
+        let is_worthwhile = if pattern == Pattern::Ordered { is_small(size) } else { of_files <= LOOKUPS_MAX };
+        if !is_worthwhile || !self.is_stable(&entry.node) {
             return Some(0);
         }
         if ahead_bytes.saturating_add(size) > self.ahead_max {
             return None;
         }
-        let file = self.reader.source.file_to_prefetch(dir, entry.clone());
-        if pattern == Pattern::Ordered {
-            self.reader.to_prefetch.lock().insert(file.content);
-        }
-        let lookup = (pattern == Pattern::Ordered || of_files <= LOOKUPS_MAX).then(|| entry.into());
-        let reason = Reason::Neighbour { dir: dir.clone(), index, pattern, lookup };
-        slot.send(Prefetch { range: 0..size, file, thread, reason });
-        Some(size)
+        self.lookups.try_send((dir.clone(), entry)).ok().map(|()| size)
     }
 
     /// Returns whether `node` is a file whose data may be fetched ahead.
     pub(crate) fn is_stable(&self, node: &Node) -> bool {
         let source = &self.reader.source;
-        is_stable(node, !source.shared_listing()) && !source.is_placeholder(&node.version)
+        node.is_stable(!source.shared_listing()) && !source.is_placeholder(&node.version)
     }
 
     fn load_next_shards(&self, thread: u32, inode: &Inode, end: u64, bytes: u64, is_miss: bool) {
         let Some(dentry) = inode.dentry() else { return };
-        let is_known = is_miss || self.predictor.lock().knows(&dentry.parent.locator());
+        let is_known = is_miss || self.predictor(Aim::Origin).knows(&dentry.parent.locator());
         if !is_known || self.reader.source.peers().is_rate_limited() {
             return;
         }
@@ -309,7 +342,7 @@ impl Prefetcher {
         let size_of =
             |index| node(index).filter(|n| self.is_stable(n)).map(|n| n.attr.size).filter(|n| *n > PART_BYTES);
         let memory = self.memory_ahead();
-        let mut predictor = self.predictor.lock();
+        let mut predictor = self.predictor(Aim::Origin);
         let Some(scope) = self.enter(&mut predictor, &dentry) else { return };
         let loads = predictor.shards(scope).read(index, end, bytes, memory, size_of);
         drop(predictor);
@@ -346,12 +379,15 @@ impl Prefetcher {
                 self.report(file.content, bytes, answered);
             }
             self.note_share(Some(blocks.share(size)));
+            let urgency = if self.fits_in_memory(size) { Urgency::Soon } else { Urgency::Later };
+            let lane = &self.lanes[urgency as usize];
             let take = |offset| {
+                let item = PrefetchItem { file: file.clone(), offset, may_fetch: true };
                 let reason = Reason::Scattered(Arc::downgrade(&active));
-                let prefetch = Prefetch { file: file.clone(), range: offset..offset + 1, thread, reason };
-                self.queue.capacity() > QUEUE_FILES / 4 && self.queue.try_send(prefetch).is_ok()
+                let prefetch = Prefetch { item, route: FileRoute::default(), reason, thread };
+                LIST_ITEMS - lane.capacity() < BLOCKS_QUEUED_MAX && lane.try_send(prefetch).is_ok()
             };
-            if !blocks.pause.lasts() || self.fits_in_memory(size) {
+            if !blocks.pause.lasts() || urgency == Urgency::Soon {
                 blocks.offer(size, self.ahead_max, take);
             }
         }
@@ -369,28 +405,35 @@ impl Prefetcher {
     }
 }
 
+/// Where this host can keep the small files of other hosts.
+#[derive(Clone, Copy)]
+struct Host {
+    has_worker: bool,
+    /// Whether its worker takes more copies.
+    has_room: bool,
+    /// See [`Prefetcher::memory_ahead`].
+    memory_bytes: u64,
+}
+
+impl Host {
+    fn route(self, aim: Aim, file: &Candidate) -> FileRoute {
+        let is_ordered = file.pattern == Pattern::Ordered;
+        let host = match aim {
+            _ if !self.has_worker => None,
+            _ if file.demand >= Demand::Often && self.has_room => Some(HostCopy::IfRoom),
+            Aim::Worker if is_ordered => Some(HostCopy::IfRepeated),
+            Aim::Worker => Some(HostCopy::Never),
+            Aim::Origin | Aim::Lookup => None,
+        };
+        // A host's worker must see each read of a cold file, or it would not notice the second.
+        let to_memory = match self.has_worker {
+            true => is_ordered && aim == Aim::Worker,
+            false => is_ordered || file.demand == Demand::All,
+        };
+        FileRoute { host, to_memory }
+    }
+}
+
 fn is_small(size: u64) -> bool {
     (1..=PREFETCH_FILE_BYTES_MAX).contains(&size)
-}
-
-/// Returns whether `node` is a file that cannot change without getting a new version. If versions
-/// are timestamps, a file can change unnoticed until the server's clock has ticked.
-fn is_stable(node: &Node, has_timed_versions: bool) -> bool {
-    let is_recent = || Time::now().secs.abs_diff(node.attr.ctime.secs) <= TIMESTAMP_GRANULARITY_MAX.as_secs();
-    node.attr.kind == FileKind::File && !(has_timed_versions && is_recent())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_file_that_has_just_changed_on_a_nas_is_not_prefetched() {
-        let mut node = crate::inodes::tests::file("f", "1");
-        node.attr.size = 1;
-        node.attr.ctime = Time::now();
-        assert!(!is_stable(&node, true) && is_stable(&node, false));
-        node.attr.ctime.secs -= 2;
-        assert!(is_stable(&node, true));
-    }
 }

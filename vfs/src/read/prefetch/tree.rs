@@ -10,6 +10,7 @@
 //! A sweep takes only the *kinds* of file that have been read. A job that reads each sample's label
 //! therefore does not fetch the images beside it or below it.
 
+use super::Aim;
 use super::directory::{DirPredictor, PREFETCHES_PER_READ, Pattern};
 use super::shards::Shards;
 use crate::inodes::listing::Listing;
@@ -20,6 +21,8 @@ use efc_common::checksum::crc32c;
 use efc_common::node::{Entry, FileKind};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A program that misses fewer files than this loses too little time to be worth a sweep.
 const MISSES_MIN: usize = 8;
@@ -35,6 +38,16 @@ const NAMES_SAMPLED: usize = 256;
 /// none for a set that is smaller than `SHARED_FILES_MIN`, where the parent's evidence is as good.
 const REPORT_FILES: u64 = 2;
 const SHARED_FILES_MIN: usize = 64;
+/// Reads say nothing about those that follow a pause of this length.
+const IDLE: Duration = Duration::from_secs(600);
+/// A new epoch has begun once this many files, and 1/N of all that were read, have waited again.
+const REPEATS: (usize, usize) = (64, 64);
+/// A request to another host costs about as much as copying this many bytes in a batch. Each file
+/// of a batch adds a little to its size.
+const REQUEST_BYTES: u64 = 256 << 10;
+const ITEM_BYTES: u64 = 8 << 10;
+/// How much further one read takes a sweep that is certain to pay.
+const EPOCH_PACE: usize = 8;
 /// The memory limit. A directory needs one byte for each file.
 const BYTES_MAX: usize = 16 << 20;
 
@@ -51,6 +64,18 @@ pub(super) struct Candidate<'a> {
     pub(super) of_files: usize,
     /// The unread bytes that have already been prefetched for the same reason.
     pub(super) ahead_bytes: u64,
+    pub(super) demand: Demand,
+}
+
+/// How many of the files in a sweep this mount will read itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Demand {
+    /// Too few to pay for copying all of them.
+    Seldom,
+    /// Enough that copies of all cost less than the requests of two epochs.
+    Often,
+    /// Nearly all, because it is their only reader.
+    All,
 }
 
 /// Which files of a directory form a set.
@@ -152,9 +177,31 @@ impl Scope {
         if reads == 0 { 0.0 } else { share_of_files(reads + self.tallies[extent as usize].others, files) }
     }
 
-    fn credit(&self, extent: Extent) -> Credit {
-        let (_, read_bytes, _) = self.evidence(extent);
-        Credit { bytes: credit(read_bytes, self.share(extent)), read_bytes }
+    fn credit(&self, extent: Extent, aim: Aim) -> Credit {
+        let (reads, read_bytes, _) = self.evidence(extent);
+        let file_bytes = read_bytes / reads.max(1) + ITEM_BYTES;
+        // The cheaper a wrong guess, the less evidence it needs.
+        let eagerness = match aim {
+            Aim::Origin | Aim::Lookup => 1.0,
+            Aim::Worker => (REQUEST_BYTES as f64 / 2.0 / file_bytes as f64).clamp(1.0, 4.0),
+        };
+        let share = self.share(extent) * eagerness;
+        let is_epoch = share * RATIO_MAX as f64 >= 1.0;
+        let readers = self.tallies[extent as usize].readers();
+        let demand = match readers * file_bytes as f64 <= 2.0 * REQUEST_BYTES as f64 {
+            // Loading a file counts as its use, which would hide the waste of a sample's fetches.
+            true if readers < 1.5 && (is_epoch || aim == Aim::Worker) => Demand::All,
+            true => Demand::Often,
+            false => Demand::Seldom,
+        };
+        // By now the credits of all readers together cover the set.
+        let takes_all = is_epoch && demand != Demand::Seldom;
+        Credit {
+            bytes: if takes_all { u64::MAX } else { credit(read_bytes, share) },
+            read_bytes,
+            demand,
+            pace: if takes_all { EPOCH_PACE } else { 1 },
+        }
     }
 
     fn take_report(&mut self, extent: Extent) -> Option<(Bytes, Extent, u64)> {
@@ -191,6 +238,9 @@ impl Scope {
 struct Credit {
     bytes: u64,
     read_bytes: u64,
+    demand: Demand,
+    /// Multiplies the limits of one read's sweep.
+    pace: usize,
 }
 
 impl Credit {
@@ -199,7 +249,7 @@ impl Credit {
     fn spend(self, file: Candidate, take: Take) -> Option<u64> {
         let size = file.entry.node.attr.size;
         match file.ahead_bytes.saturating_add(size) <= self.bytes {
-            true => take(file),
+            true => take(Candidate { demand: self.demand, ..file }),
             false => (size > PREFETCH_FILE_BYTES_MAX.max(self.read_bytes.saturating_mul(RATIO_MAX))).then_some(0),
         }
     }
@@ -219,18 +269,29 @@ struct Sweep<'a, 'b> {
 /// The reads and prefetches of one source.
 #[derive(Default)]
 pub(super) struct Predictor {
+    aim: Aim,
     scopes: Vec<Scope>,
     by_locator: HashMap<Bytes, usize>,
     bytes: usize,
-    /// The reads that have come from the origin.
+    /// The reads that have waited, or would have without a prefetch.
     misses: usize,
+    /// Of those since the predictor last started over, the first reads of files and the others.
+    firsts: usize,
+    repeats: usize,
+    last_read: Option<Instant>,
     pub(super) pause: Pause,
 }
 
 impl Predictor {
+    pub(super) fn new(aim: Aim) -> Predictor {
+        Predictor { aim, ..Predictor::default() }
+    }
+
     /// Returns the scope of the first directory in `path`, which goes on with its ancestors.
     pub(super) fn enter(&mut self, mut path: impl Iterator<Item = Bytes>, listings: Listings) -> Option<usize> {
-        if self.bytes > BYTES_MAX {
+        let was_idle = self.last_read.replace(Instant::now()).is_some_and(|at| at.elapsed() > IDLE);
+        let is_new_epoch = self.repeats > REPEATS.0.max(self.firsts / REPEATS.1);
+        if self.bytes > BYTES_MAX || was_idle || is_new_epoch {
             self.forget();
         }
         let mut parent = None;
@@ -246,13 +307,18 @@ impl Predictor {
     }
 
     /// Forgets all reads and prefetches.
-    pub(super) fn forget(&mut self) {
-        *self = Predictor { misses: self.misses, ..Predictor::default() };
+    fn forget(&mut self) {
+        *self = Predictor { misses: self.misses, ..Predictor::new(self.aim) };
     }
 
     /// Returns whether a read in the directory `dir` has missed the cache.
     pub(super) fn knows(&self, dir: &Bytes) -> bool {
         self.by_locator.contains_key(dir)
+    }
+
+    /// Returns whether it knows the directory `dir`, and has not seen a read of its file `index`.
+    pub(super) fn awaits(&self, dir: &Bytes, index: usize) -> bool {
+        self.by_locator.get(dir).is_some_and(|id| self.scopes[*id].dir_predictor.awaits(index))
     }
 
     pub(super) fn shards(&mut self, scope: usize) -> &mut Shards {
@@ -317,8 +383,8 @@ impl Predictor {
         self.by_locator.get(dir).inspect(|id| self.scopes[**id].tallies[extent as usize].answered(total));
     }
 
-    /// Records that the file `index` of `listing` came from the origin, and passes new prefetches
-    /// to `take`. `id` is the listing's scope.
+    /// Records a read of the file `index` of `listing`, and passes new prefetches to `take`. `id`
+    /// is the listing's scope.
     pub(super) fn read(
         &mut self,
         id: usize,
@@ -336,12 +402,16 @@ impl Predictor {
         self.change(id, |scope| scope.want(listing, kind));
         if self.change(id, |scope| scope.dir_predictor.read(index, node.attr.size)) {
             self.count_read(id, kind, node.attr.size);
+            self.firsts += 1;
+        } else {
+            self.repeats += 1;
         }
         let is_paused = self.pause.lasts();
         let pattern = self.scopes[id].dir_predictor.pattern(is_waiting);
         if let Some(pattern) = pattern.filter(|pattern| *pattern == Pattern::Ordered || !is_paused) {
             let of_files = listing.count();
-            let credit = self.scopes[id].credit(Extent::Own);
+            let credit = self.scopes[id].credit(Extent::Own, self.aim);
+            let growth = if self.aim == Aim::Worker { 4 } else { 2 };
             let file = |index, ahead_bytes| Candidate {
                 dir: &dir,
                 entry: listing.get(index),
@@ -349,24 +419,25 @@ impl Predictor {
                 pattern,
                 of_files,
                 ahead_bytes,
+                demand: Demand::Seldom,
             };
             self.change(id, |scope| match pattern {
                 Pattern::Shuffled => {
                     let spend = |index, ahead| credit.spend(file(index, ahead), take);
-                    scope.sweep_files(listing, scope.read_kinds, &mut { PREFETCHES_PER_READ }, spend);
+                    scope.sweep_files(listing, scope.read_kinds, &mut (PREFETCHES_PER_READ * credit.pace), spend);
                 }
-                _ => scope.dir_predictor.window(|index, ahead| take(file(index, ahead))),
+                _ => scope.dir_predictor.window(growth, |index, ahead| take(file(index, ahead))),
             });
         }
         let path = Vec::from_iter(std::iter::successors(Some(id), |at| self.scopes[*at].parent));
-        let credits = path.iter().map(|at| self.scopes[*at].credit(Extent::Subtree)).enumerate();
+        let credits = path.iter().map(|at| self.scopes[*at].credit(Extent::Subtree, self.aim)).enumerate();
         if let Some((top, credit)) = credits.max_by_key(|(_, credit)| credit.bytes)
             && credit.bytes > 0
             && is_waiting
             && !is_paused
         {
-            let mut sweep =
-                Sweep { steps: PREFETCHES_PER_READ, visits: VISITS_PER_READ, top: path[top], credit, listings, take };
+            let steps = PREFETCHES_PER_READ * credit.pace;
+            let mut sweep = Sweep { steps, visits: VISITS_PER_READ, top: path[top], credit, listings, take };
             for (level, at) in path[..=top].iter().enumerate() {
                 self.sweep(*at, level.checked_sub(1).map(|below| path[below]), &mut sweep, 0);
             }
@@ -407,7 +478,8 @@ impl Predictor {
         let take = |index, here| {
             let entry = listing.get(index);
             let pattern = Pattern::Shuffled;
-            let file = Candidate { dir: &dir, entry, index, pattern, of_files, ahead_bytes: elsewhere + here };
+            let ahead_bytes = elsewhere + here;
+            let file = Candidate { dir: &dir, entry, index, pattern, of_files, ahead_bytes, demand: Demand::Seldom };
             sweep.credit.spend(file, sweep.take)
         };
         if !self.change(id, |scope| scope.sweep_files(&listing, kinds, &mut sweep.steps, take)) {
@@ -539,6 +611,24 @@ mod tests {
         let mut reads = shuffled(files[..2000].to_vec());
         reads.splice(..0, [2000, 4000, 6000].map(|n| files[n].clone()));
         assert_eq!(run(&files, &reads, u64::MAX).1, 0);
+    }
+
+    #[test]
+    fn a_host_copies_an_epoch_only_if_few_share_it_and_its_files_are_small() {
+        let demand = |file_bytes: u64, readers: u64| {
+            let mut scope = Scope { wanted: (1000, 1), ..Scope::default() };
+            scope.dir_predictor.reads = 200;
+            scope.dir_predictor.read_bytes = 200 * file_bytes;
+            let tally = &mut scope.tallies[Extent::Own as usize];
+            for reads in [100, 200] {
+                tally.take_report(reads, 1);
+                tally.answered(reads * readers);
+            }
+            scope.credit(Extent::Own, Aim::Origin).demand
+        };
+        assert_eq!([1, 32, 33].map(|readers| demand(8 << 10, readers)), [Demand::All, Demand::Often, Demand::Seldom]);
+        assert_eq!([4, 5].map(|readers| demand(112 << 10, readers)), [Demand::Often, Demand::Seldom]);
+        assert_eq!(demand(1 << 20, 1), Demand::Seldom);
     }
 
     #[test]

@@ -131,7 +131,8 @@ impl World {
         let writes = async {
             let mut has_failed = false;
             for offset in &OFFSETS[..killed_at.unwrap_or(OFFSETS.len())] {
-                pause(&[0, 50, 2_000]).await;
+                // The longest pause outlasts a lease, so that the next write needs the masters.
+                pause(&[0, 50, 2_000, 8_000]).await;
                 if rand::random_bool(0.3) {
                     event!("m{} closes a duplicate", mount.number);
                     has_failed |= kernel.close_as(&file, Holders::Closer, false).await.is_err();
@@ -167,7 +168,7 @@ impl World {
             2 => self.cut_off(mount, 0..one_of(&[3_000, 30_000])).await,
             // A write then waits longer for its lease than it may.
             3 | 4 | 6 | 7 => self.cut_off(mount, 25_000..40_000).await,
-            5 => {
+            5 | 8 => {
                 event!("the store goes down");
                 self.store.lock().is_down = true;
             }

@@ -41,7 +41,7 @@ pub(crate) async fn run() {
     // A mount that keeps reading takes new leases at once, which hides what its old ones have left.
     let readers = mounts[one_of(&[0, WRITERS])..].iter().flat_map(|mount| vec![mount; one_of(&[0, 1, 1, 2])]);
     let loads = join_all(readers.map(|mount| play.keep_loading(mount)));
-    let is_calm = rand::random_bool(0.6);
+    let is_calm = rand::random_bool(0.3);
     let unlucky = mounts[WRITERS..].iter().filter(|_| !is_calm);
     let mishaps = join_all(unlucky.map(|mount| play.world.play_mishaps(mount)));
     timeout(RUN_TIMEOUT, join3(play.keep_changing(), loads, mishaps)).await.expect("a call has hung");
