@@ -131,6 +131,21 @@ def exists(pod):
     return bool(run("kubectl", "get", "pod", pod, "--ignore-not-found"))
 
 
+def delete_pods(namespace, *names):
+    """Deletes pods that come back under their names, and waits until the former ones are gone.
+
+    kubectl 1.34 can miss the deletion, and then waits for the successor's (kubernetes#135562).
+    """
+
+    def uids(*which):
+        return set(run("kubectl", "-n", namespace, "get", "pods", *which, "-o", "jsonpath={..metadata.uid}").split())
+
+    former = uids(*names)
+    assert former
+    run("kubectl", "-n", namespace, "delete", "pods", "--wait=false", *(names or ["--all"]))
+    wait_for("the end of the deleted pods", 120, lambda: not former & uids())
+
+
 def event(name, reason):
     """Waits for an event about an object, and returns its message."""
     selector = f"--field-selector=involvedObject.name={name},reason={reason}"
@@ -269,13 +284,13 @@ class Test:
         check_load()
 
     def delete_two_masters(self):
-        kubectl("delete", "pod", *MASTERS[1:])
+        delete_pods("efc", *MASTERS[1:])
         self.check_masters()
         check_load()
 
     def delete_every_pod(self):
         before = homes()
-        kubectl("delete", "pods", "--all")
+        delete_pods("efc")
         self.check_masters()
         wait_for_pods()
         assert homes() == before
@@ -372,7 +387,7 @@ class Test:
         for name, node in homes().items():
             for directory in (STATE / node / "lib/efc/masters").glob(f"*/{name}") if name in names else []:
                 shutil.rmtree(directory)
-        kubectl("delete", "pod", *names)
+        delete_pods("efc", *names)
 
     def rebuild_from_the_last_disk(self):
         kubectl("create", "job", "backup", "--from=cronjob/efc-backup")
@@ -510,7 +525,7 @@ class Test:
     def delete_one_two_and_all_of_its_masters(self):
         homes, before = runtime_homes(), runtime_state()
         for count in 1, 2, 3:
-            run("kubectl", "delete", "pod", *list(homes)[:count])
+            delete_pods("default", *list(homes)[:count])
             assert wait_for("a leader", LEADER_SECONDS, runtime_state) == before, "the masters have lost something"
             check_load(kind="fluid")
             wait_for("the masters", TIMEOUT, lambda: [is_ready(pod) for pod in fluid.pods("master")] == [True] * 3)
@@ -520,7 +535,7 @@ class Test:
     def describe_a_dataset_without_a_leader(self):
         masters, nodes = zip(*list(runtime_homes().items())[:2])
         run("kubectl", "cordon", *nodes)
-        run("kubectl", "delete", "pod", *masters)
+        delete_pods("default", *masters)
         text = f"{masters[0]} waits for the node {nodes[0]}"
         wait_for("the warning", TIMEOUT, lambda: text in run("kubectl", "describe", "dataset", fluid.NAME))
         run("kubectl", "uncordon", *nodes)
