@@ -176,7 +176,7 @@ int main(int argc, char **argv) {
     }
     const struct work *w = works;
     MUST(argc >= 4 && argc - 4 < 64);
-    while (strcmp(w->name, argv[1])) MUST(++w < works + 5);
+    while (strcmp(w->name, argv[1])) MUST(++w < works + sizeof works / sizeof *works);
     keeps_names = strcmp(w->name, "again");
     const char *dir = strcmp(argv[2], "floor") ? argv[3] : mount_minimal(argv[3], !w->drop[0]);
     for (int i = 4; i < argc; i++) servers[i - 4] = atoi(argv[i]);

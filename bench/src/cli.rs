@@ -413,7 +413,8 @@ fn measure_training(args: &TrainingArgs) -> Result<()> {
 fn train(args: &TrainingArgs, shape: Shape, tools: &[Tool], dir: &Path) -> Result<Vec<Value>> {
     let samples = Samples::generate(dir, Shape { files: args.files.unwrap_or(shape.files), ..shape })?;
     let server = S3Ro::start(&dir.join("origin"), Duration::from_millis(args.latency_ms))?;
-    let (cores, mut runs) = (std::thread::available_parallelism()?.get() as f64, Vec::new());
+    let cores = efc_common::host::cores() as f64;
+    let mut runs = Vec::new();
     // EFC runs first, so the map keeps its utilisation for each accelerator count and epoch.
     let mut efc_utilisation = HashMap::new();
     println!("tool        accelerators  epoch  utilisation  files/s  GET/file  CPU s  EFC/tool");
@@ -460,7 +461,7 @@ fn machine(start_load: f64) -> Value {
     };
     json!({
         "time_unix_s": SystemTime::now().duration_since(UNIX_EPOCH).map(|d| d.as_secs()).unwrap_or(0),
-        "cores": std::thread::available_parallelism().map_or(0, |n| n.get()),
+        "cores": efc_common::host::cores(),
         "cpu": field(&read("/proc/cpuinfo"), "model name"),
         "memory": field(&read("/proc/meminfo"), "MemTotal"),
         "kernel": read("/proc/sys/kernel/osrelease").trim(),
