@@ -182,7 +182,9 @@ impl Scope {
         let file_bytes = read_bytes / reads.max(1) + ITEM_BYTES;
         // The cheaper a wrong guess, the less evidence it needs.
         let eagerness = match aim {
-            Aim::Origin | Aim::Lookup => 1.0,
+            Aim::Origin => 1.0,
+            // No other mount and no later job gains from attributes that go unused.
+            Aim::Lookup => 0.35,
             Aim::Worker => (REQUEST_BYTES as f64 / 2.0 / file_bytes as f64).clamp(1.0, 4.0),
         };
         let share = self.share(extent) * eagerness;
@@ -530,8 +532,12 @@ mod tests {
         path.rmatch_indices('/').map(|(at, _)| &path[..at])
     }
 
-    /// Returns the number of unpredicted reads and the number of wasted prefetches.
     fn run(files: &[String], reads: &[String], ahead_max: u64) -> (usize, usize) {
+        run_for(Aim::Origin, files, reads, ahead_max)
+    }
+
+    /// Returns the number of unpredicted reads and the number of wasted prefetches.
+    fn run_for(aim: Aim, files: &[String], reads: &[String], ahead_max: u64) -> (usize, usize) {
         let mut names = BTreeMap::<&str, BTreeSet<&str>>::new();
         for file in files {
             ancestors(file).fold(&file[..], |child, dir| (names.entry(dir).or_default().insert(child), dir).1);
@@ -548,7 +554,7 @@ mod tests {
         let all: HashMap<Bytes, _> =
             names.iter().map(|(dir, paths)| (dir.to_string().into(), Arc::new(listing(paths)))).collect();
         let listings = |dir: &Bytes| all.get(dir).cloned();
-        let mut predictor = Predictor::default();
+        let mut predictor = Predictor::new(aim);
         let mut prefetched = HashSet::new();
         let mut missed = 0;
         for path in reads {
@@ -588,6 +594,18 @@ mod tests {
                 let allowed = reads.len() / 4 + shape[shape.len() - 1].min(super::super::directory::WINDOW_MAX);
                 assert!(wasted <= allowed, "{shape:?}: {wasted} wasted for {} reads", reads.len());
             }
+        }
+    }
+
+    #[test]
+    fn attributes_are_fetched_for_an_epoch_but_not_for_a_tenth_of_it() {
+        for files in SHAPES.map(paths) {
+            let reads = shuffled(files.clone());
+            let tenth = &reads[..files.len() / 10];
+            let wasted = run_for(Aim::Lookup, &files, tenth, u64::MAX).1;
+            assert!(wasted <= 2 * tenth.len(), "{wasted} wasted for {} reads", tenth.len());
+            let missed = run_for(Aim::Lookup, &files, &reads, u64::MAX).0;
+            assert!(missed < files.len() / 5, "{missed} of {} missed", files.len());
         }
     }
 
