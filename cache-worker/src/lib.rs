@@ -419,6 +419,7 @@ async fn refresh_gauges(server: Arc<Server>) {
         let before = std::mem::replace(&mut sent, service.shares.sent.get());
         gauge!("efc_cache_sent_bytes_per_second").set((sent - before) as f64 / GAUGES_EVERY.as_secs_f64());
         let tidy = move || {
+            store.drop_expired();
             store.drop_cooled();
             store.drop_doubled_pages();
             store.regrow();

@@ -7,15 +7,13 @@ use efc_common::{Error, Kind, Result};
 use efc_proto::data::Put;
 use std::cmp::Reverse;
 use std::collections::HashSet;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 impl Store {
     /// Looks up a segment without counting a hit or miss.
     pub fn peek(&self, key: &SegmentKey) -> Option<Segment> {
         let entry = self.tiers.all().find_map(|tier| tier.peek(key))?;
-        let has_expired = entry.expires_ms != 0 && entry.expires_ms <= self.tiers.clock.now_ms();
-        (!has_expired || entry.pinned.load(Relaxed)).then_some(Segment { entry })
+        (entry.expiry_ms() > self.tiers.clock.now_ms()).then_some(Segment { entry })
     }
 
     /// Returns the time on the store's clock, in Unix seconds.
@@ -44,6 +42,13 @@ impl Store {
     pub fn drop_cooled(&self) {
         for tier in self.tiers.all() {
             tier.drop_cooled();
+        }
+    }
+
+    /// Removes the segments whose TTL has ended. May block on a disk.
+    pub fn drop_expired(&self) {
+        for tier in self.tiers.all() {
+            tier.drop_expired();
         }
     }
 

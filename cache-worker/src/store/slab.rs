@@ -166,7 +166,7 @@ impl Slab {
         let mut s = self.state.lock();
         let entry = s.find(key).filter(|e| self.is_readable(e))?.clone();
         if !entry.pinned.load(Relaxed) {
-            if entry.expires_ms != 0 && entry.expires_ms <= self.clock.now_ms() {
+            if entry.expiry_ms() <= self.clock.now_ms() {
                 drop(entry);
                 let gone = s.unlink(key);
                 drop(s);
@@ -306,6 +306,10 @@ impl Slab {
     /// Removes all entries that match `should_evict` and returns their number. Releases the lock
     /// between batches, so that other operations can proceed.
     pub(super) fn evict(&self, should_evict: impl Fn(&SlabEntry) -> bool) -> u64 {
+        self.remove_all(Removal::Requested, should_evict)
+    }
+
+    fn remove_all(&self, why: Removal, mut should_evict: impl FnMut(&SlabEntry) -> bool) -> u64 {
         let mut count = 0;
         let mut from = 0;
         loop {
@@ -320,7 +324,7 @@ impl Slab {
             drop(gone);
             self.reclaim();
         }
-        self.counters.removed(self.shared.tier, Removal::Requested, count);
+        self.counters.removed(self.shared.tier, why, count);
         count
     }
 

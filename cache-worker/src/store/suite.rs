@@ -220,6 +220,28 @@ fn entries_expire_after_their_ttl_unless_pinned() {
 }
 
 #[test]
+fn expired_entries_leave_although_nobody_reads_them() {
+    for place in TIER_KINDS {
+        let dir = place.dir();
+        let store = open(place.config(dir.path(), 16 << 20)).expect("open");
+        for (n, seconds) in [(1, Some(60)), (2, Some(60)), (3, Some(600)), (4, None)] {
+            let ttl = seconds.map(Duration::from_secs);
+            insert_with(&store, n, InsertOptions { ttl, pinned: n == 2, ..Default::default() });
+        }
+        let left_after = |seconds: u64| {
+            store.tiers.clock.ahead_ms.store(seconds * 1000, Relaxed);
+            store.drop_expired();
+            Vec::from_iter((1..5).filter(|n| store.contains(&key(*n))))
+        };
+        assert_eq!(left_after(0), [1, 2, 3, 4], "{place:?}");
+        assert_eq!(left_after(61), [2, 3, 4], "{place:?}");
+        assert!(store.pin(&key(2), None));
+        assert_eq!(left_after(62), [3, 4], "{place:?}");
+        assert_eq!(left_after(601), [4], "{place:?}");
+    }
+}
+
+#[test]
 fn pinned_entries_stay_and_are_listed() {
     for place in TIER_KINDS {
         let dir = place.dir();

@@ -136,6 +136,8 @@ pub(super) struct SlabTable {
     pub(super) generation: u64,
     /// When an entry was last evicted to free space, on the store's clock.
     pub(super) evicted_ms: u64,
+    /// No entry expires before this time.
+    pub(super) first_expiry_ms: u64,
     /// The copies that have been read since their owners were last told.
     pub(super) copy_hits: HashSet<SegmentKey>,
     pub(super) backed: HashMap<ContentId, Backed>,
@@ -155,6 +157,11 @@ impl SlabEntry {
     pub(super) fn candidate(&self) -> Candidate {
         candidate(&self.key, self.len, self.label, self.copy())
     }
+
+    /// Returns when the entry's TTL ends, on the store's clock. A pinned entry never expires.
+    pub(super) fn expiry_ms(&self) -> u64 {
+        if self.expires_ms == 0 || self.pinned.load(Relaxed) { u64::MAX } else { self.expires_ms }
+    }
 }
 
 impl SlabTable {
@@ -172,6 +179,7 @@ impl SlabTable {
             pin_tags: HashMap::new(),
             generation: 0,
             evicted_ms: 0,
+            first_expiry_ms: u64::MAX,
             copy_hits: HashSet::new(),
             backed: HashMap::new(),
             retired: Vec::new(),
@@ -238,6 +246,7 @@ impl SlabTable {
         }
         self.map.insert(entry.key, entry.slot);
         self.count_pin(&entry, true);
+        self.expect_expiry(entry.expiry_ms());
         if !entry.pinned.load(Relaxed) {
             self.policy.insert(entry.slot, candidate);
         }
@@ -245,6 +254,10 @@ impl SlabTable {
             self.backed_of(backing).add(entry.len);
         }
         self.slots[at] = Some(entry);
+    }
+
+    pub(super) fn expect_expiry(&mut self, at_ms: u64) {
+        self.first_expiry_ms = self.first_expiry_ms.min(at_ms);
     }
 
     pub(super) fn find(&self, key: &SegmentKey) -> Option<&Arc<SlabEntry>> {

@@ -64,6 +64,15 @@ impl Models {
 }
 
 #[test]
+fn data_whose_ttl_has_ended_is_not_reported_as_cached() -> Result<()> {
+    let models = Models::start(1, 1)?;
+    models.cluster.efc(&["dataset", "set", "models", "--ttl", "1s"])?;
+    models.cluster.efc(&["warmup", "dataset://models/llama"])?;
+    assert_eq!(models.store.stats().of("get"), SHARDS);
+    wait_for("the end of the TTL", TIMEOUT, || Ok(models.stat()?["cached_bytes"] == 0))
+}
+
+#[test]
 fn a_pinned_model_comes_back_and_each_lost_block_is_fetched_once() -> Result<()> {
     let mut models = Models::start(3, 3)?;
     models.cluster.efc(&["cache", "pin", "dataset://models/llama"])?;

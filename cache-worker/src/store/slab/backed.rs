@@ -39,7 +39,7 @@ impl Slab {
     pub(in super::super) fn has_expired(&self, content: ContentId) -> bool {
         let entries = self.state.lock().entries_in(content);
         let now = self.clock.now_ms();
-        entries.iter().any(|entry| !entry.pinned.load(Relaxed) && (1..=now).contains(&entry.expires_ms))
+        entries.iter().any(|entry| entry.expiry_ms() <= now)
     }
 
     /// Opens a ready backing file for a mount, and counts that as a read of each segment. Returns

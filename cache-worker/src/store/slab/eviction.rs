@@ -85,6 +85,27 @@ impl Slab {
         }
     }
 
+    /// Removes the entries whose TTL has ended. It looks at the entries only if one of them is due.
+    pub(in super::super) fn drop_expired(&self) {
+        let now = self.clock.now_ms();
+        {
+            let mut s = self.state.lock();
+            if s.first_expiry_ms > now {
+                return;
+            }
+            s.first_expiry_ms = u64::MAX;
+        }
+        let mut next = u64::MAX;
+        self.remove_all(Removal::Ttl, |entry| {
+            let expiry = entry.expiry_ms();
+            if expiry > now {
+                next = next.min(expiry);
+            }
+            expiry <= now
+        });
+        self.state.lock().expect_expiry(next);
+    }
+
     /// Replaces the shares, and evicts what exceeds their limits.
     pub(in super::super) fn set_shares(&self, shares: &[ShareTerms]) {
         let mut guard = self.state.lock();

@@ -31,6 +31,7 @@ impl Slab {
             entry.copy.store(0, Relaxed);
         } else if pin.is_none() {
             s.policy.insert(entry.slot, entry.candidate());
+            s.expect_expiry(entry.expiry_ms());
         }
         drop(guard);
         let tag = pin.map(|mark| mark.tag);
