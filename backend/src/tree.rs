@@ -244,7 +244,7 @@ pub trait Tree: Send + Sync + 'static {
 /// Marks an error to show that the call was not executed. Either it was never sent, or the origin
 /// reported that it did nothing.
 pub(crate) fn unsent(e: Error) -> Error {
-    e.with("executed", "no")
+    if e.context("executed").is_some() { e } else { e.with("executed", "no") }
 }
 
 /// Returns whether the origin may have executed the failed call.

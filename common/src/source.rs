@@ -289,6 +289,11 @@ impl SourceSpec {
     pub fn parse(url: &str, options: BTreeMap<String, String>, secret: SecretRef) -> Result<Self> {
         let invalid = |what: String| Err(Error::new(Kind::Invalid, what));
         let Some((scheme, rest)) = url.split_once("://") else {
+            if let Some((server, export)) = url.split_once(":/") {
+                return invalid(format!(
+                    "source `{url}` has no scheme; write nfs://{server}/{export}, or mount it with `mount -t efc`"
+                ));
+            }
             let schemes = "oss://, s3://, az://, gs://, hf://, nfs://, file:// or dataset://";
             return invalid(format!("source `{url}` has no scheme; use {schemes}"));
         };

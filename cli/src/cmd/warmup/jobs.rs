@@ -124,7 +124,7 @@ pub(super) async fn follow(context: &Context, id: u64) -> Result<()> {
     context.print(&row, |JobRow { state, progress: p, .. }| {
         let [bytes, fetched] = [p.bytes, p.origin_bytes].map(show_bytes);
         format!(
-            "job {id} is {state}: warmed {} of {} files, {bytes}, {fetched} of it from the origin",
+            "job {id} ({state}): warmed {} of {} files, {bytes}, {fetched} of it from the origin",
             p.files, p.files_total
         )
     })?;
