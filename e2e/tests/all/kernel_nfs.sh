@@ -19,7 +19,8 @@ rpc.mountd
 # Without its record of clients, the server lets nobody reclaim a lock.
 mount -t rpc_pipefs none /var/lib/nfs/rpc_pipefs
 nfsdcld -p /var/lib/nfs/rpc_pipefs
-serve() { rpc.nfsd --grace-time 10 --lease-time 10 4; }
+# A takeover must end within the lease, and can take over ten seconds in this emulated machine.
+serve() { rpc.nfsd --grace-time 15 --lease-time 45 4; }
 serve
 mount -t nfs4 -o noac 127.0.0.1:/ kernel
 head -c 3000000 /dev/urandom >data

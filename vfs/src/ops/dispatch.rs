@@ -125,7 +125,7 @@ pub(crate) fn log(operation: &'static str, inode: &Inode, e: &Error) {
             debug!(operation, path = inode.path(), error = %e, "refused");
         }
         // An unmount ends read-ahead and the lookups of announcements, for which no program waits.
-        Kind::Cancelled if matches!(operation, "read" | "lookup" | "getattr") => {
+        Kind::Cancelled if matches!(operation, "read" | "lookup" | "getattr" | "getxattr" | "readlink") => {
             debug!(operation, path = inode.path(), error = %e, "cancelled")
         }
         // A store's refusal can look like a program's mistake, and only its words tell the cause.
