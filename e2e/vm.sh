@@ -7,6 +7,9 @@
 # The guest sees this machine's files read-only, and has its own /tmp, /run, /var/tmp and /var/lib.
 # WORK_DIR appears as /mnt, is writable, and is the current directory. The exit status is that of
 # the command, or 125 if the guest did not finish within VM_SECONDS (1800).
+#
+# With VM_ICOUNT, a busy guest's clock counts instructions. No lease then depends on the host's speed,
+# but work that lasts for a given time takes longer.
 set -euo pipefail
 kernel=$(realpath "$1") work=$(realpath "$2")
 shift 2
@@ -40,7 +43,7 @@ INIT
 chmod +x "$boot/root/init"
 (cd "$boot/root" && find . | cpio --quiet -o -H newc) >"$boot/initrd"
 
-timeout "${VM_SECONDS:-1800}" qemu-system-x86_64 -accel tcg -cpu max -m 2048 -nodefaults -display none \
+timeout "${VM_SECONDS:-1800}" qemu-system-x86_64 -accel tcg ${VM_ICOUNT:+-icount shift=0} -cpu max -m 2048 -nodefaults -display none \
   -serial stdio -no-reboot -kernel "$kernel/boot/vmlinuz-$version" -initrd "$boot/initrd" \
   -append 'console=ttyS0 loglevel=0 panic=-1 mitigations=off' \
   -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \

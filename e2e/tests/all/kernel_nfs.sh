@@ -19,7 +19,7 @@ rpc.mountd
 # Without its record of clients, the server lets nobody reclaim a lock.
 mount -t rpc_pipefs none /var/lib/nfs/rpc_pipefs
 nfsdcld -p /var/lib/nfs/rpc_pipefs
-# A takeover must end within the lease, and can take over ten seconds in this emulated machine.
+# An emulated takeover must end within the lease.
 serve() { rpc.nfsd --grace-time 15 --lease-time 45 4; }
 serve
 mount -t nfs4 -o noac 127.0.0.1:/ kernel
