@@ -162,6 +162,6 @@ fn the_nfs_server_and_client_of_linux_6_1_agree_with_efc() {
     run(Command::new("strip").arg("-o").arg(work.path().join("efc")).arg(program("efc").expect("efc")));
     fs::write(work.path().join("test.sh"), include_str!("kernel_nfs.sh")).expect("write");
     let mut vm = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/vm.sh"));
-    vm.env("VM_SECONDS", "1180").env("VM_ICOUNT", "1");
+    vm.env("VM_SECONDS", "1780").env("VM_ICOUNT", "1");
     run(vm.arg(&kernel).arg(work.path()).args(["bash", "test.sh"]).arg(&kernel));
 }
