@@ -289,13 +289,9 @@ impl SourceSpec {
     pub fn parse(url: &str, options: BTreeMap<String, String>, secret: SecretRef) -> Result<Self> {
         let invalid = |what: String| Err(Error::new(Kind::Invalid, what));
         let Some((scheme, rest)) = url.split_once("://") else {
-            if let Some((server, export)) = url.split_once(":/") {
-                return invalid(format!(
-                    "source `{url}` has no scheme; write nfs://{server}/{export}, or mount it with `mount -t efc`"
-                ));
-            }
             let schemes = "oss://, s3://, az://, gs://, hf://, nfs://, file:// or dataset://";
-            return invalid(format!("source `{url}` has no scheme; use {schemes}"));
+            let kernels = "only `mount -t efc` takes SERVER:/EXPORT";
+            return invalid(format!("source `{url}` has no scheme; use {schemes} ({kernels})"));
         };
         let Some(kind) = kind_of(url) else {
             return invalid(format!(
