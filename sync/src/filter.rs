@@ -20,6 +20,10 @@ struct FilterRule {
     is_for_dirs: bool,
     itself: GlobMatcher,
     below: GlobMatcher,
+    /// The text with which each matching path begins.
+    start: String,
+    /// The most names that a path can have if it matches `itself`.
+    depth_max: usize,
 }
 
 impl FilterRule {
@@ -40,7 +44,27 @@ impl FilterRule {
             let built = GlobBuilder::new(&glob).literal_separator(is_rooted || !is_path).build();
             built.map(|glob| glob.compile_matcher()).map_err(|e| invalid("is malformed").caused_by(e))
         };
-        Ok(FilterRule { includes, is_for_dirs: pattern.ends_with('/'), itself: compile("")?, below: compile("/**")? })
+        let start = match body.find(['*', '?', '[', '{', '\\']) {
+            _ if !is_path => String::new(),
+            Some(at) => body[..at].to_owned(),
+            None => format!("{body}/"),
+        };
+        Ok(FilterRule {
+            includes,
+            is_for_dirs: pattern.ends_with('/'),
+            itself: compile("")?,
+            below: compile("/**")?,
+            start,
+            depth_max: if is_rooted && !body.contains("**") { body.split('/').count() } else { usize::MAX },
+        })
+    }
+
+    /// Returns whether a path inside `dir` may match, given that `dir` itself does not.
+    fn may_match_inside(&self, dir: &[u8]) -> bool {
+        let dir = [dir.strip_prefix(b"/").unwrap_or(dir), b"/"].concat();
+        let start = self.start.as_bytes();
+        let depth = dir.iter().filter(|byte| **byte == b'/').count();
+        (start.starts_with(&dir) || dir.starts_with(start)) && depth < self.depth_max
     }
 }
 
@@ -87,7 +111,7 @@ impl PathFilter {
     /// Like [`PathFilter::selects`], but also admits a directory that may hold selected files.
     pub(crate) fn admits(&self, path: &[u8], is_dir: bool) -> bool {
         let (is_selected, later) = self.decide(path, is_dir);
-        is_selected || is_dir && later.iter().any(|rule| rule.includes)
+        is_selected || is_dir && later.iter().any(|rule| rule.includes && rule.may_match_inside(path))
     }
 }
 
@@ -121,6 +145,27 @@ mod tests {
         assert!(!filter("-* +*.jpg -tmp").unwrap().admits(b"/a/tmp", true));
         for rules in ["+[", "+*.jpg -*", "-{{.*}}", "+/a/**.jpg", "-/"] {
             assert!(filter(rules).is_err_and(|e| e.is(Kind::Invalid)), "{rules}");
+        }
+    }
+
+    #[test]
+    fn a_directory_that_cannot_hold_a_match_is_left_out() {
+        let dirs = ["/train", "/train/a", "/train/a/b", "/train2", "/val", "/val/train"];
+        for (rules, wanted) in [
+            ("+/train", "/train /train/a /train/a/b"),
+            ("+/train/a/x.jpg", "/train /train/a"),
+            ("+/train/*.jpg", "/train"),
+            ("+train/*.jpg", "/train /train/a /train/a/b"),
+            ("+/train/**/x.jpg", "/train /train/a /train/a/b"),
+            ("+/tr*/x.jpg", "/train /train2"),
+            ("+/*.jpg", ""),
+            ("+/{val/train,none}/x.jpg", "/train /train/a /train/a/b /train2 /val /val/train"),
+            ("-/val -/train +/train/a", "/train /train/a /train/a/b /train2"),
+            ("+x.jpg", "/train /train/a /train/a/b /train2 /val /val/train"),
+        ] {
+            let filter = filter(rules).unwrap();
+            let admitted = Vec::from_iter(dirs.into_iter().filter(|dir| filter.admits(dir.as_bytes(), true)));
+            assert_eq!(admitted.join(" "), wanted, "{rules}");
         }
     }
 }

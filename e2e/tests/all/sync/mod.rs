@@ -147,6 +147,16 @@ fn an_empty_or_unreadable_source_deletes_nothing() -> Result<()> {
 }
 
 #[test]
+fn a_filter_for_one_directory_leaves_the_others_alone() -> Result<()> {
+    let dir = scratch("sync")?;
+    let [s, d] = ["s", "d"].map(|name| dir.path().join(name).display().to_string());
+    shell(dir.path(), "mkdir -p s/train s/val/train s/gone d/val; touch s/train/f s/val/train/f; chmod 700 d/val");
+    sync(&[&s, &d, "--include", "/train"])?;
+    assert_eq!(shell(d.as_ref(), "find * | sort; stat -c %a val"), "train\ntrain/f\nval\n700\n");
+    Ok(())
+}
+
+#[test]
 fn deletion_spares_the_source_and_what_filters_protect() -> Result<()> {
     let (dir, store) = (scratch("sync")?, s3_with_bucket());
     let [s, d] = ["s", "d"].map(|name| dir.path().join(name).display().to_string());
