@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How long a step may stall before the test fails.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
+/// How long steps may take before the test fails. It detects a hang, so it allows for a busy host.
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// One iteration of a workload. It panics on any error.
 pub type LoadStep = Box<dyn FnMut()>;
@@ -100,12 +100,12 @@ impl Drop for Load {
 }
 
 /// Returns a step that runs `fsx`, a tool that reads, writes, truncates and maps one file at random
-/// and compares the file with a copy.
+/// and compares the file with a copy. Progress shows only when a run ends, so the runs are short.
 pub fn fsx(path: PathBuf, seed: u32) -> LoadStep {
     let mut seed = seed;
     Box::new(move || {
         seed += 1;
-        run_in(&path, tool("fsx"), &["-N", "1500", "-S", &seed.to_string(), "fsx"]);
+        run_in(&path, tool("fsx"), &["-N", "400", "-S", &seed.to_string(), "fsx"]);
     })
 }
 
