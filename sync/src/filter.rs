@@ -159,7 +159,7 @@ mod tests {
             ("+/train/**/x.jpg", "/train /train/a /train/a/b"),
             ("+/tr*/x.jpg", "/train /train2"),
             ("+/*.jpg", ""),
-            ("+/{val/train,none}/x.jpg", "/train /train/a /train/a/b /train2 /val /val/train"),
+            ("+/{val/train,none}/x.jpg", "/train /train/a /train2 /val /val/train"),
             ("-/val -/train +/train/a", "/train /train/a /train/a/b /train2"),
             ("+x.jpg", "/train /train/a /train/a/b /train2 /val /val/train"),
         ] {
