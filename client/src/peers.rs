@@ -26,6 +26,7 @@ mod exchange;
 mod hedge;
 mod locations;
 mod many;
+mod owed;
 mod payload;
 mod pool;
 mod prefetch;

@@ -10,11 +10,8 @@
 //!
 //! Direct reads are reported to the workers at least once per second, for their eviction policies
 //! and statistics.
-//!
-//! The first read of a prefetched file counts as one from the origin, or a cold epoch would show a
-//! hit rate near 100%. Several hosts may have such a file, and none knows who reads it first. Each
-//! mount therefore counts as many bytes as its own prefetches have fetched.
 
+use super::owed::OwedBytes;
 use super::payload::{Payload, SharedRun};
 use crate::wire::Connection;
 use efc_common::block::{SEGMENT_BYTES, segments};
@@ -77,8 +74,7 @@ pub(super) struct LocationCache {
     /// The unreported first reads of prefetched segments. There is at most one for each entry.
     first_reads: Mutex<Vec<(Weak<Connection>, data::Touch)>>,
     report_due: Notify,
-    /// The bytes that this client's prefetches have fetched, and that no read has counted yet.
-    owed_bytes: AtomicU64,
+    pub(super) owed: OwedBytes,
     direct_reads: Counter,
 }
 
@@ -91,7 +87,7 @@ impl LocationCache {
             touched: Mutex::default(),
             first_reads: Mutex::default(),
             report_due: Notify::new(),
-            owed_bytes: AtomicU64::new(0),
+            owed: OwedBytes::default(),
             direct_reads: counter!("efc_fuse_direct_reads_total"),
         }
     }
@@ -122,16 +118,6 @@ impl LocationCache {
             }
             all.insert((content, index), Arc::new(known));
         }
-    }
-
-    /// Records that a prefetch of this client has fetched `bytes` from the origin.
-    pub(super) fn owe(&self, bytes: u64) {
-        self.owed_bytes.fetch_add(bytes, Relaxed);
-    }
-
-    /// Counts a read of prefetched `bytes`, and returns whether any were owed.
-    pub(super) fn settle(&self, bytes: u64) -> bool {
-        self.owed_bytes.update(Relaxed, Relaxed, |owed| owed.saturating_sub(bytes)) > 0
     }
 
     /// Returns whether the first segment of `content` has a location, which may be stale.
@@ -173,7 +159,7 @@ impl LocationCache {
     /// Adds a read to the next report. Returns whether it counts as one from the origin.
     fn count_read(&self, known: Arc<CachedLocation>, bytes: u64) -> bool {
         let unread = known.unread.lock().take();
-        let is_owed = unread.is_some() && self.settle(known.location[0].len.into());
+        let is_owed = unread.is_some() && self.owed.count_direct_read(known.location[0].len.into());
         if let Some(id) = unread.and_then(|unread| unread.id) {
             let touch = data::Touch { prefetched: id.0.to_vec().into(), ..known.touch(bytes) };
             self.first_reads.lock().push((known.conn.clone(), touch));

@@ -154,18 +154,20 @@ impl Peers {
     ) -> Result<Vec<Result<bool>>> {
         remote.check_circuit()?;
         let are_copies = items.iter().any(|read| read.via().is_copy());
+        let locations = self.inner.locations();
+        let fetches = batch.iter().zip(&items).filter(|(_, read)| !read.cached_only);
+        let expected = locations.owed.expect(fetches.map(|(item, _)| item.bytes()).sum());
         let (conn, mut frames) = self.inner.exchange(remote, &Prefetch { items }.into(), 0).await?;
         let reply = match frames.pop().map(|frame| frame.message) {
             Some(Message::Data(reply)) if reply.files.len() == batch.len() => reply,
             other => return Err(unexpected(&other)),
         };
-        let locations = self.inner.locations();
         let note = |(item, outcome): (&&PrefetchItem, Prefetched)| {
             if let Some(fail) = &outcome.fail {
                 return Err(from_fail(fail));
             }
             if outcome.was_fetched {
-                locations.owe(item.bytes());
+                expected.fetched(item.bytes());
             }
             let id = outcome.content[..].try_into().ok().map(ContentId);
             let unread = (id.is_some() || item.may_fetch && are_copies).then_some(Unread { id });

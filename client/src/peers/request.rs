@@ -195,7 +195,7 @@ impl PeersState {
             // A warm-up has waited for its bytes beforehand.
             let has_data = !frame.bulk.is_empty() || data.shared_len > 0;
             if data.prefetched {
-                self.locations.settle(frame.bulk.len() as u64 + u64::from(data.shared_len));
+                self.locations.owed.counted_by_worker(frame.bulk.len() as u64 + u64::from(data.shared_len));
             }
             if let Some(throttle) = self.options.throttle.as_ref().filter(|_| data.filled > 0 && has_data) {
                 throttle.owe(1, data.filled.into());
