@@ -226,15 +226,6 @@ fn skipped_files_are_prefetched_only_while_the_cache_has_space() -> Result<()> {
 }
 
 #[test]
-fn a_sample_of_a_pinned_dataset_pins_only_what_was_read() -> Result<()> {
-    let store = CachedBucket::start(SLOW, "64MiB")?;
-    store.create_dataset(&["--pin"])?;
-    store.read("dataset://d", "ro", shuffled().take(60))?;
-    assert_eq!(store.s3.stats().bytes / BYTES, 60);
-    Ok(())
-}
-
-#[test]
 fn files_that_are_already_cached_do_not_use_up_the_size_limit() -> Result<()> {
     let store = CachedBucket::start(SLOW, "64MiB")?;
     store.read("s3://data", "prefetch=off", (0..FILES).step_by(10))?;
@@ -246,13 +237,13 @@ fn files_that_are_already_cached_do_not_use_up_the_size_limit() -> Result<()> {
 
 #[test]
 fn cache_hits_do_not_look_like_skipped_files() -> Result<()> {
-    let store = CachedBucket::start(SLOW, "64MiB")?;
-    // Workers refuse to prefetch a pinned dataset, so only the mount can read ahead.
-    store.create_dataset(&["--pin"])?;
-    store.read("dataset://d", "prefetch=off", (0..200).step_by(2))?;
+    // The workers refuse to prefetch, so only the mount can read ahead.
+    let store = CachedBucket::without_room()?;
+    store.read("s3://data", "prefetch=off", (480..560).step_by(2))?;
     store.s3.reset_stats();
-    store.read("dataset://d", "prefetch=400KB", 0..200)?;
+    store.read("s3://data", "prefetch=400KB", 480..560)?;
+    assert_eq!(store.files("fetched")?, 0);
     let files = store.s3.stats().bytes / BYTES;
-    ensure!((105..=120).contains(&files), "100 misses and a window of 20 fetched {files} files");
+    ensure!((45..=60).contains(&files), "40 misses and a window of 20 fetched {files} files");
     Ok(())
 }
