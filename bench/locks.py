@@ -90,10 +90,10 @@ def probes(program: str) -> Iterator[None]:
     library = shell(f"ldd {program} | grep -o '/\\S*libc\\.so\\S*'")
     places = dict([*slow_paths(program, ""), *slow_paths(library, "--dynamic")])
     shell(f"mkdir {TRACING} && mount -t tracefs none {TRACING} && mkdir -p {INSTANCE}")
-    # Opening the file without O_APPEND would remove the probes of others.
     with contextlib.ExitStack() as stack:
         for number, (place, bits) in enumerate(places.items()):
             name = f"efc_locks/held_{bits}_{number}"
+            # Opening the file without O_APPEND would remove the probes of others.
             shell(f"echo 'p:{name} {place} lock=%di caller=$stack0' >>{TRACING}/uprobe_events")
             stack.callback(shell, f"echo -:{name} >>{TRACING}/uprobe_events")
         stack.callback(INSTANCE.rmdir)
