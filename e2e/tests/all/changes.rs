@@ -40,10 +40,15 @@ fn shell(m: &Mount, script: &str) -> bool {
     within(TIMEOUT, move || sh.status().expect("sh").success())
 }
 
-/// Writes a temporary file and renames it to `name`. `mv` can start too late for that to be local.
+/// Writes a temporary file and renames it to `name`. It stays open, so no upload can begin first.
 fn save(m: &Mount, name: &str, text: &'static str) {
-    let (temporary, path) = (m.path.join("d/held-new"), m.path.join(name));
-    within(TIMEOUT, move || fs::write(&temporary, text).and_then(|()| fs::rename(&temporary, path))).expect("save");
+    let temporary = m.path.join("d/held-new");
+    let path = m.path.join(name);
+    within(TIMEOUT, move || {
+        let mut file = File::create(&temporary).expect("create");
+        file.write_all(text.as_bytes()).expect("write");
+        fs::rename(&temporary, path).expect("rename");
+    });
 }
 
 fn keys_below(s: &OssServer, prefix: &str) -> Vec<String> {
