@@ -86,14 +86,17 @@ impl Metrics {
         }
     }
 
-    /// Records a reply to a request that arrived at `since`.
-    pub(super) fn record_reply(&self, op: FuseOp, since: Instant, error: Option<Errno>) {
-        let (requests, seconds) = &self.per_op[op as usize];
-        requests.increment(1);
-        seconds.record(since.elapsed().as_secs_f64());
+    /// Counts a reply before it is sent, so that the counts include every call that has returned.
+    pub(super) fn count_reply(&self, op: FuseOp, error: Option<Errno>) {
+        self.per_op[op as usize].0.increment(1);
         if let Some(errno) = error {
             self.failed(op, errno);
         }
+    }
+
+    /// Records the latency of a request that arrived at `since`, once its reply has been sent.
+    pub(super) fn time_reply(&self, op: FuseOp, since: Instant) {
+        self.per_op[op as usize].1.record(since.elapsed().as_secs_f64());
     }
 
     /// Counts FORGET requests. They have no reply, so no latency is recorded.

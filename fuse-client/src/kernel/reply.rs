@@ -100,6 +100,7 @@ impl PendingRequest {
         // No application expects ENOENT from I/O on an open file.
         let is_io = matches!(self.op, FuseOp::Read | FuseOp::Write | FuseOp::Flush | FuseOp::Fsync | FuseOp::Fallocate);
         let errno = errno.map(|e| if is_io && e.0 == libc::ENOENT { Errno(libc::ESTALE) } else { e });
+        self.conn.metrics.count_reply(self.op, errno);
         if !self.claim(payload.first().map_or(&[], |first| first)) {
             return self.finish(Ok(()), errno);
         }
@@ -134,7 +135,7 @@ impl PendingRequest {
                 self.conn.requests.release(logged);
             }
         }
-        self.conn.metrics.record_reply(self.op, self.taken_at, errno);
+        self.conn.metrics.time_reply(self.op, self.taken_at);
         if self.unique != 0 {
             span::log_done(self.taken_at, errno.map(|e| e.0));
         }
@@ -350,6 +351,7 @@ impl ReadReply {
             ReadData::Piped(reply) => {
                 assert_eq!(reply.request, self.id(), "the reply belongs to another request");
                 self.slot.conn.metrics.spliced_bytes(reply.bytes);
+                self.slot.conn.metrics.count_reply(self.slot.op, None);
                 let sent = if self.slot.claim(&[]) { self.slot.conn.reply_piped(reply) } else { Ok(()) };
                 self.slot.finish(sent, None);
             }
