@@ -309,6 +309,10 @@ impl Trust {
             Mode::Certificate { .. } => Standing::Unauthenticated,
             Mode::HostOnly if !is_local(peer.ip()) => Standing::Unauthenticated,
             Mode::HostOnly if crate::local::is_privileged(peer, socket.local_addr()?) => Standing::Trusted,
+            // A closed socket has no owner, so even root's would be reported as a refused caller.
+            Mode::HostOnly if crate::local::has_hung_up(socket) => {
+                return Err(Error::new(Kind::Unavailable, "the peer has disconnected"));
+            }
             Mode::HostOnly => Standing::LocalUser,
         };
         Ok(Peer::without_certificate(Some(peer.ip().to_canonical()), standing))

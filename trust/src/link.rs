@@ -304,6 +304,19 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_local_peer_that_has_gone_is_neither_accepted_nor_refused() {
+        let (mut near, far) = sockets().await;
+        near.write_all(b"a request").await.expect("write");
+        assert!(!crate::local::has_hung_up(&far));
+        drop(near);
+        while !far.ready(tokio::io::Interest::READABLE).await.expect("poll").is_read_closed() {
+            tokio::task::yield_now().await;
+        }
+        let accepted = Trust::host_only().accept(far, false).await;
+        assert_eq!(accepted.err().map(|e| e.kind()), Some(Kind::Unavailable));
+    }
+
+    #[tokio::test]
     async fn a_revocation_ends_established_connections_and_refuses_new_ones() {
         let authority = Authority::new().expect("authority");
         let (_c, client) = certificate_of(&authority, Role::Client, YEAR);

@@ -4,8 +4,10 @@
 //! `SO_PEERCRED` works only on Unix sockets. For TCP, the kernel's socket table names the owner of
 //! each socket. A closed socket appears there with user 0, so only established sockets count.
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
@@ -22,6 +24,11 @@ pub(crate) fn is_privileged(peer: SocketAddr, own: SocketAddr) -> bool {
 pub(crate) fn owner(peer: SocketAddr, own: SocketAddr) -> Option<u32> {
     let ends = [peer, own].map(|end| SocketAddr::new(end.ip().to_canonical(), end.port()));
     owner_from_netlink(ends).unwrap_or_else(|| owner_from_proc(ends))
+}
+
+/// Returns whether the peer has closed its end of `socket`.
+pub(crate) fn has_hung_up(socket: &impl AsFd) -> bool {
+    poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
 }
 
 fn octets(end: SocketAddr) -> Vec<u8> {
