@@ -74,7 +74,7 @@ impl WorkerSubject {
             let origin = source.origin().await?;
             // The other workers lend their own keys only for a dataset.
             let keys = if cache.dataset == 0 { origin.keys_to_send().await? } else { None };
-            let options = PeersOptions { cache, throttle, ..PeersOptions::default() };
+            let options = PeersOptions { cache, throttle, ..PeersOptions::for_management() };
             let peers = Peers::new(ring.clone(), source.spec.clone(), keys, me.clone(), options);
             let mut backend = source.backend.clone();
             if !job.snapshot.is_empty() {

@@ -148,6 +148,14 @@ pub struct PeersOptions {
     pub throttle: Option<Arc<Throttle>>,
 }
 
+impl PeersOptions {
+    /// Returns the settings of a client that loads, pins or inspects data. It needs the owners
+    /// themselves, so avoiding one that lags would fail its requests or misplace the data.
+    pub fn for_management() -> Self {
+        PeersOptions { hedge_after: Duration::MAX, ..Self::default() }
+    }
+}
+
 impl Default for PeersOptions {
     fn default() -> Self {
         PeersOptions {

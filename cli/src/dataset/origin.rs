@@ -57,7 +57,7 @@ impl DatasetSource {
         }
         let id = mounted.spec.cache_id();
         let source = ConnectedSource::for_command(mounted).await?;
-        let peers = source.peers(ring.clone(), cluster.me.clone(), PeersOptions::default());
+        let peers = source.peers(ring.clone(), cluster.me.clone(), PeersOptions::for_management());
         let mut backend = source.origin.backend.clone();
         if let Some(wanted) = &sources.snapshot {
             let text = "the masters do not know the snapshots of a URL; name the URL itself, or use a dataset";

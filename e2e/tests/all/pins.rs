@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use efc_e2e::{Cluster, Mount, WorkerSpec, s3_with_bucket, wait_for, within};
 use efc_testkit::oss::{Action, Fault, Identity, OssServer};
+use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::time::Duration;
 
@@ -70,6 +71,27 @@ fn data_whose_ttl_has_ended_is_not_reported_as_cached() -> Result<()> {
     models.cluster.efc(&["warmup", "dataset://models/llama"])?;
     assert_eq!(models.store.stats().of("get"), SHARDS);
     wait_for("the end of the TTL", TIMEOUT, || Ok(models.stat()?["cached_bytes"] == 0))
+}
+
+#[test]
+fn a_command_waits_for_a_worker_that_stutters_during_its_listing() -> Result<()> {
+    // Either worker may own the listing.
+    for stopped in 0..2 {
+        let models = Models::start(1, 2)?;
+        let worker = models.cluster.workers[stopped].child.as_ref().context("a running worker")?;
+        models.store.reset_stats();
+        models.store.fault(Fault::on("list", Action::Latency { ms: 2000 }).times(1));
+        let stat = std::thread::scope(|scope| {
+            let stat = scope.spawn(|| models.stat());
+            wait_for("the listing", TIMEOUT, || Ok(models.store.stats().of("list") > 0))?;
+            worker.signal(Signal::SIGSTOP)?;
+            std::thread::sleep(Duration::from_millis(800));
+            worker.signal(Signal::SIGCONT)?;
+            stat.join().expect("no panic")
+        })?;
+        assert_eq!(stat["files"], SHARDS);
+    }
+    Ok(())
 }
 
 #[test]

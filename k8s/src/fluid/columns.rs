@@ -164,7 +164,7 @@ async fn count_source(cluster: &ClusterView, mount: &FluidMount) -> Result<(Amou
     let connected = connect_counted(&spec, keys.as_ref()).await?;
     let keys = connected.keys_to_send().await?;
     let backend = connected.backend;
-    let peers = Peers::new(cluster.watch(&tasks), spec, keys, cluster.me.clone(), PeersOptions::default());
+    let peers = Peers::new(cluster.watch(&tasks), spec, keys, cluster.me.clone(), PeersOptions::for_management());
     let stat = async |node| {
         let amount = amount(&node);
         let file = FileRef::new(backend.source_id(), node);

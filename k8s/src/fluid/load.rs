@@ -50,7 +50,7 @@ pub(super) async fn load(config: &RuntimeConfig) -> Result<()> {
             let (spec, keys) = mount.source()?;
             let backend = efc_backend::connect(&spec, keys.as_ref()).await?;
             let root = if spec.kind.is_object_store() { directory(spec.path.clone()) } else { backend.root().await? };
-            let peers = Peers::new(ring.clone(), spec, keys, cluster.me.clone(), PeersOptions::default());
+            let peers = Peers::new(ring.clone(), spec, keys, cluster.me.clone(), PeersOptions::for_management());
             let names = Catalog::shared(backend, &peers, true);
             trees.push(WarmTarget { names, peers, root, at: mount.dataset_path(), path: below });
         }
