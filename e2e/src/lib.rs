@@ -112,6 +112,12 @@ pub fn run_in(dir: &Path, program: impl AsRef<std::ffi::OsStr>, args: &[&str]) -
     run(Command::new(program).args(args).current_dir(dir).env("HOME", dir))
 }
 
+/// Runs `efc refresh` on `path`, which must succeed.
+#[track_caller]
+pub fn refresh(path: &Path) {
+    run(Command::new(program("efc").expect("built")).arg("refresh").arg(path));
+}
+
 /// Lazily unmounts everything below `dir`, to clean up after a test. Ignores errors.
 pub fn unmount_below(dir: &Path) {
     let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Tests the freshness guarantees of docs/reference/semantics.md while another program changes the
 //! bucket.
 
-use efc_e2e::{Cluster, Mount, Source, WorkerSpec, s3_with_bucket, within};
+use efc_e2e::{Cluster, Mount, Source, WorkerSpec, refresh, s3_with_bucket, within};
 use efc_testkit::assert_in_time;
 use efc_testkit::oss::OssServer;
 use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt, PermissionsExt};
@@ -184,8 +184,7 @@ fn refresh_expires_absent_names_after_the_directory_has_changed() {
         assert!(!dir.join("theirs").exists());
         std::fs::write(dir.join("ours"), "ours").expect("write");
         s.put("b", "d/theirs", "theirs");
-        let program = efc_e2e::program("efc").expect("built");
-        assert!(std::process::Command::new(program).arg("refresh").arg(&dir).status().expect("efc").success());
+        refresh(&dir);
         assert!(dir.join("theirs").exists());
     });
     m.unmount().expect("unmount");
@@ -204,8 +203,7 @@ fn refresh_expires_absent_names_from_before_a_takeover() {
     m.kill_server();
     assert!(!exists("d/other"), "the successor answers");
     s.put("b", "d/late", "two");
-    let program = efc_e2e::program("efc").expect("built");
-    efc_e2e::run(std::process::Command::new(program).arg("refresh").arg(m.path.join("d")));
+    refresh(&m.path.join("d"));
     assert!(exists("d/late"));
     m.finish(&["the mount process is gone"]).expect("unmount");
 }
@@ -222,8 +220,7 @@ fn refresh_shows_a_new_mode_of_unchanged_content() {
         for at in [there.join("f"), there] {
             std::fs::set_permissions(at, std::fs::Permissions::from_mode(0o700)).expect("chmod");
         }
-        let program = efc_e2e::program("efc").expect("built");
-        assert!(std::process::Command::new(program).arg("refresh").arg(&here).status().expect("efc").success());
+        refresh(&here);
         assert_eq!(modes(), [0o700, 0o700]);
     });
     for m in [m, other] {

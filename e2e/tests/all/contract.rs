@@ -1,7 +1,7 @@
 //! Tests the first three rules of docs/reference/semantics.md: a reader gets one whole file,
 //! an open file stays that file, and an open log grows.
 
-use efc_e2e::{Mount, Source, sized, wait_for, within};
+use efc_e2e::{Mount, Source, refresh, sized, wait_for, within};
 use nix::libc;
 use rustix::fs::{Advice, fadvise};
 use std::fs::{self, File, Permissions};
@@ -16,6 +16,9 @@ pub(crate) const KINDS: [&str; 3] = ["nfs", "s3", "file"];
 const LARGE: usize = 6 << 20;
 
 /// Runs `test` with a directory on a strict writer and on each of the `readers`.
+///
+/// The writer's lookups can leave a bucket's listings at the worker. A reader with a TTL may get
+/// those, so it needs a [`refresh`] before it is sure to find new names.
 fn with_readers(kind: &str, readers: &[&str], test: impl Fn(&Path, &Path) + Copy + Send + 'static) {
     let source = Source::new(kind);
     let writer = source.mount(&["rw"]);
@@ -190,6 +193,7 @@ fn a_file_that_was_begun_and_closed_gives_way_to_its_successor() {
     for kind in ["nfs", "s3"] {
         with_readers(kind, &["rw,consistency=ttl=60"], |there, here| {
             replace(&there.join("f"), &vec![b'o'; 8 * LARGE]);
+            refresh(here);
             assert_eq!(byte_at(&File::open(here.join("f")).expect("open"), 0), Ok(b'o'));
             // The kernel reports the close in the background.
             std::thread::sleep(Duration::from_millis(100));
@@ -639,6 +643,7 @@ fn an_open_file_outlasts_a_chmod_a_rename_and_a_removal_in_a_row() {
             fs::create_dir(there.join("unseen")).expect("mkdir");
             let moves = [("a", "a.old"), ("b", "unseen/b")];
             moves.iter().try_for_each(|(name, _)| fs::write(there.join(name), vec![b'o'; 20 << 20])).expect("write");
+            refresh(here);
             for (from, to) in moves {
                 let open = File::open(here.join(from)).expect("open");
                 assert_eq!(byte_at(&open, 0), Ok(b'o'));
@@ -755,6 +760,7 @@ fn a_change_through_a_descriptor_brings_no_removed_directory_back() {
                 fs::create_dir_all(there.join(name).join("dir")).expect("mkdir");
                 fs::write(there.join(name).join("dir/file"), "x").expect("write");
             }
+            refresh(here);
             for (name, remover) in [("own", here), ("other", there)] {
                 let file = File::options().read(true).write(true).open(here.join(name).join("dir/file")).expect("open");
                 let dir = File::open(here.join(name).join("dir")).expect("open");

@@ -2,7 +2,7 @@
 //! files. Each must help the job that it is made for, and waste little on one that only samples.
 
 use anyhow::{Result, ensure};
-use efc_e2e::{Cluster, Mount, Source, WorkerSpec, wait_for, within};
+use efc_e2e::{Cluster, Mount, Source, WorkerSpec, refresh, wait_for, within};
 use efc_testkit::data::{fill, make_flat};
 use efc_testkit::{S3Ro, scratch};
 use std::fs;
@@ -82,11 +82,6 @@ fn find(dir: &Path, args: &[&str]) -> Vec<String> {
     lines
 }
 
-fn refresh(path: &Path) -> Result<()> {
-    efc_e2e::run(Command::new(efc_e2e::program("efc")?).arg("refresh").arg(path));
-    Ok(())
-}
-
 fn names_in(dir: &Path) -> std::io::Result<Vec<String>> {
     fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
@@ -141,7 +136,7 @@ fn a_listing_from_ahead_hides_no_change() -> Result<()> {
             let (theirs, ours) = (writer.path.join(round), walker.path.join(round));
             let (fetched, top) = (listed_ahead(&walker, "fetched")?, theirs.clone());
             within(TIMEOUT, move || make_tree(&top, &[8, 1]))?;
-            refresh(&walker.path)?;
+            refresh(&walker.path);
             let (theirs, ours) = (theirs.join("tree"), ours.join("tree"));
             // The walk goes on in the order in which the mount lists the names.
             let dir = ours.clone();
@@ -157,7 +152,7 @@ fn a_listing_from_ahead_hides_no_change() -> Result<()> {
                     .and_then(|()| fs::write(dir.join(&names_now[5]).join("new"), "")),
             })?;
             if round == "recall" && kind == "file" {
-                refresh(&ours)?;
+                refresh(&ours);
             }
             let expected = if round == "rename" { vec!["new"] } else { vec!["000", "new"] };
             assert_eq!(find(&ours.join(&names[5]), &["-type", "f", "-printf", "%f\n"]), expected, "{kind}, {round}");

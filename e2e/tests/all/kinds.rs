@@ -1,11 +1,10 @@
 //! Tests names that change their kind, and symbolic links that are switched to new targets.
 
-use efc_e2e::{Source, program, run, within};
+use efc_e2e::{Source, refresh, within};
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
@@ -30,10 +29,6 @@ fn describe(path: &Path) -> String {
         _ => Ok(format!("file {}", fs::read_to_string(path)?)),
     });
     described.unwrap_or_else(|e| e.to_string())
-}
-
-fn refresh(path: &Path) {
-    run(Command::new(program("efc").expect("efc")).arg("refresh").arg(path));
 }
 
 /// Checks that `dir` has exactly these names, each with an entry of its kind that holds `text`.

@@ -477,7 +477,9 @@ fn a_check_of_one_object_does_not_open_the_next_one_of_its_name() {
         assert!(!alice.join().expect("her attempts").contains("secret"), "{attempt} after {closing}");
         assert_eq!(run_as(ROOT, &writer.path, &format!("cat {n}/f")), "secret", "{attempt} after {closing}");
     }
-    [writer, other].into_iter().for_each(|m| m.finish(&[]).expect("unmount"));
+    writer.finish(&[]).expect("unmount");
+    // A `truncate` of the old file changes its time, which must not reach the new one.
+    other.finish(&["the local changes to its attributes were discarded"]).expect("unmount");
 }
 
 #[test]

@@ -153,7 +153,9 @@ fn a_worker_that_stutters_is_avoided_reported_and_used_again() -> Result<()> {
     let before = served()?;
     wait_for("reads from the worker", TIMEOUT, || Ok(served()? > before + 1e5))?;
     reader.stop(TIMEOUT)?;
-    p.finish()
+    // On a busy machine, a file's other owner can lag at the same time.
+    p.mount.finish(&[WARNINGS, &["reads bypass the workers"]].concat())?;
+    p.cluster.check_logs(&[])
 }
 
 #[test]

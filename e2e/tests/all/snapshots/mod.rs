@@ -6,7 +6,7 @@ mod scale;
 pub(crate) mod view;
 
 use anyhow::{Context, Result, ensure};
-use efc_e2e::{Cluster, Mount, Source, WorkerSpec, program, run, run_in, wait_for, within};
+use efc_e2e::{Cluster, Mount, Source, WorkerSpec, program, refresh, run, run_in, wait_for, within};
 use efc_testkit::{Action, Fault, Minio, S3Target, scratch};
 use serde_json::Value;
 use std::fs;
@@ -118,7 +118,7 @@ fn check_life_cycle(kind: &str) -> Result<()> {
     let pid = latest.pid();
     latest.kill_server();
     ensure!(read(latest.path.join("zero")).is_ok() && latest.pid() != pid);
-    run(Command::new(program("efc")?).arg("refresh").arg(&latest.path));
+    refresh(&latest.path);
     assert_eq!([read(latest.path.join("new"))?, read(latest.path.join("-dash"))?], ["later"; 2]);
     ensure!(!latest.path.join("zero").exists() && std::io::read_to_string(open)? == "-dash");
     assert_fails(snapshot(&["delete", "d", "v1"], &env), "is mounted");

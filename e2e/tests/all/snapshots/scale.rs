@@ -2,7 +2,7 @@
 
 use super::{TIMEOUT, read, snapshot, workers};
 use anyhow::{Context, Result, ensure};
-use efc_e2e::{Cluster, Mount, program, run, sized, wait_for, within};
+use efc_e2e::{Cluster, Mount, program, refresh, run, sized, wait_for, within};
 use efc_testkit::{OssServer, S3Ro, scratch};
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -109,7 +109,7 @@ fn a_second_node_walks_a_snapshot_without_the_store() -> Result<()> {
 fn auto_keeps_a_private_index_of_a_read_only_bucket() -> Result<()> {
     let (server, endpoint) = serve(0)?;
     let mount = Mount::start("s3://generated-3000-1000", &[&endpoint, "snapshot=auto"], &server.target().env())?;
-    run(Command::new(program("efc")?).arg("refresh").arg(&mount.path));
+    refresh(&mount.path);
     mount.kill_server();
     ensure!(read(mount.path.join("d000002/img_000002999.jpg"))?.len() >= 1000);
     mount.unmount()
