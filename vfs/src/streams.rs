@@ -184,6 +184,12 @@ impl Streams {
     pub fn plan(&mut self, read: Range<u64>, file_bytes: u64, window_max_bytes: u64) -> ReadPlan {
         self.clock += 1;
         let clock = self.clock;
+        // A stream whose first request was overtaken by its second has only looked like an excerpt.
+        if read.start == 0
+            && let Some(s) = self.list.iter_mut().find(|s| s.is_excerpt() && s.start == read.end)
+        {
+            s.start = 0;
+        }
         // Scale the tolerance with the read, so that small random reads rarely look like a stream.
         let least = EAGER_BYTES.min(2 * (read.end - read.start));
         let near = |s: &SequentialStream| {
@@ -518,6 +524,18 @@ mod tests {
             assert!(matches!(s.plan(at..at + 256 * 1024, 1 << 30, 16 * MIB), ReadPlan::Sequential { .. }), "{i}");
         }
         assert_eq!(s.list.len(), 1);
+    }
+
+    #[test]
+    fn a_file_is_read_ahead_at_once_although_its_second_request_overtakes_the_first() {
+        for order in [[0, 1, 2, 3], [1, 0, 2, 3], [1, 2, 0, 3]] {
+            let mut streams = Streams::default();
+            let ahead = order.map(|mib| match streams.plan(mib * MIB..(mib + 1) * MIB, 1 << 30, 16 * MIB) {
+                ReadPlan::Sequential { ahead } => ahead.end / MIB,
+                _ => 0,
+            });
+            assert!(ahead[3] >= 12, "{order:?} was read ahead up to {ahead:?} MiB");
+        }
     }
 
     #[test]

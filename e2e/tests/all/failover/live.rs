@@ -11,6 +11,7 @@ use efc_testkit::{assert_in_time, scratch};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs::{self, File};
+use std::io::Read;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -65,6 +66,15 @@ fn read_ahead_and_log_level_can_be_changed_at_runtime() {
     ] {
         refused(&m, option, code, why);
     }
+    // Reads the start of a new file. The kernel alone asks for at most 4 MiB more.
+    let await_read_ahead = |name: &str| {
+        let path = m.path.join(name);
+        std::fs::write(dir.path().join(name), vec![7; 40 << 20]).expect("write");
+        let fetched = || cluster.metric("efc_origin_bytes_total", "");
+        let wanted = fetched().expect("a metric") + f64::from(22 << 20);
+        within(TIMEOUT, move || File::open(path)?.read_exact(&mut vec![0; 16 << 20])).expect("read");
+        wait_for("the read-ahead", TIMEOUT, || Ok(fetched()? >= wanted)).expect("read ahead");
+    };
     // Reads a new file and returns whether it was read ahead. The threshold is 5%, because even
     // without read-ahead a request may reuse the rest of the previous request's last block.
     let is_read_ahead = |name: &str| {
@@ -76,7 +86,7 @@ fn read_ahead_and_log_level_can_be_changed_at_runtime() {
         (bytes() - before) as f64 > 0.05 * f64::from(16 << 20)
     };
     let traced = || m.log().expect("log").matches(" TRACE ").count();
-    assert!(is_read_ahead("one"));
+    await_read_ahead("one");
     assert_eq!(traced(), 0);
     set(&m, &["readahead=0", "log_level=info,h2=trace"]);
     assert!(!is_read_ahead("two"));
@@ -91,7 +101,7 @@ fn read_ahead_and_log_level_can_be_changed_at_runtime() {
     m.kill_supervisor().expect("another supervisor");
     kill_and_await_successor(&m);
     let before = traced();
-    assert!(is_read_ahead("four"));
+    await_read_ahead("four");
     std::thread::sleep(Duration::from_secs(3));
     assert_eq!(traced(), before);
     m.finish(&["the mount process is gone", "the supervisor of this mount died"]).expect("log");
