@@ -28,9 +28,9 @@ use openraft::raft::{
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -39,6 +39,8 @@ use tonic::{Request, Response, Status};
 pub(super) const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// The maximum number of cached channels. Old ones accumulate when peers change their addresses.
 const CHANNELS_MAX: usize = 64;
+/// How long a peer's RPCs must fail before a warning. A busy host misses single heartbeats.
+const WARN_AFTER: Duration = Duration::from_secs(2);
 
 type RpcResult<T> = std::result::Result<T, RPCError<TypeConfig>>;
 
@@ -48,11 +50,17 @@ pub(crate) struct Network {
     shared: Arc<NetworkState>,
 }
 
+/// A series of failed RPCs to one peer.
+struct Outage {
+    since: Instant,
+    is_logged: bool,
+}
+
 struct NetworkState {
     channels: Mutex<HashMap<String, Channel>>,
     trust: Trust,
     /// The peers whose last RPC failed.
-    down: Mutex<HashSet<u64>>,
+    down: Mutex<HashMap<u64, Outage>>,
     /// The delay before retrying an unreachable peer.
     backoff: Duration,
 }
@@ -119,22 +127,21 @@ impl Network {
 
     /// Returns whether the last message to `node` failed.
     pub(super) fn is_down(&self, node: u64) -> bool {
-        self.shared.down.lock().contains(&node)
+        self.shared.down.lock().contains_key(&node)
     }
 
     fn record_reachability(&self, link: &Link, failure: Option<&Error>) {
-        let changed = match failure {
-            Some(_) => self.shared.down.lock().insert(link.target),
-            None => self.shared.down.lock().remove(&link.target),
+        let mut down = self.shared.down.lock();
+        let Some(e) = failure else {
+            if down.remove(&link.target).is_some_and(|outage| outage.is_logged) {
+                tracing::info!(node = link.target, addr = %link.peer.addr, "the master is reachable again");
+            }
+            return;
         };
-        match failure {
-            Some(e) if changed => {
-                tracing::warn!(node = link.target, addr = %link.peer.addr, error = %e, "a master is unreachable");
-            }
-            None if changed => {
-                tracing::info!(node = link.target, addr = %link.peer.addr, "the master is reachable again")
-            }
-            _ => {}
+        let outage = down.entry(link.target).or_insert_with(|| Outage { since: Instant::now(), is_logged: false });
+        let is_lasting = outage.since.elapsed() >= WARN_AFTER;
+        if is_lasting && !std::mem::replace(&mut outage.is_logged, true) {
+            tracing::warn!(node = link.target, addr = %link.peer.addr, error = %e, "a master is unreachable");
         }
     }
 }
