@@ -271,7 +271,8 @@ fn only_unanswered_requests_reach_the_successor_marked_as_resent() {
         });
         let leave = |session: &Session, withheld: mpsc::Receiver<ReadReply>| {
             let kept = withheld.recv_timeout(LIMIT).expect("the read arrives");
-            assert_eq!(session.drain(Duration::from_millis(50)).expect("drains").left, 1);
+            // The thread that has answered the last lookup may not have finished yet.
+            assert_eq!(session.drain(Duration::from_secs(1)).expect("drains").left, 1);
             // The drained session must discard this late reply.
             kept.bytes(b"wrong");
         };
