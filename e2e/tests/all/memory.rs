@@ -222,6 +222,7 @@ fn listings_in_flight_are_part_of_the_budget() -> Result<()> {
     let each = (anonymous(m.pid())? - before) / ((DIRS - 1) * PER_DIR);
     let ahead = m.stats()?["listings_ahead"].take();
     assert!(ahead["used"].as_u64() > Some(DIRS / 2), "{ahead}");
+    println!("{each} bytes for each name");
     assert!(each <= 400, "{each} bytes for each name");
     m.finish(&[])
 }
