@@ -223,7 +223,8 @@ fn listings_in_flight_are_part_of_the_budget() -> Result<()> {
     let ahead = m.stats()?["listings_ahead"].take();
     assert!(ahead["used"].as_u64() > Some(DIRS / 2), "{ahead}");
     println!("{each} bytes for each name");
-    assert!(each <= 400, "{each} bytes for each name");
+    // A name takes about 320 bytes. The few listings that may be in flight add up to 100.
+    assert!(each <= 450, "{each} bytes for each name");
     m.finish(&[])
 }
 
