@@ -240,6 +240,7 @@ fn replace_under_readers(kind: &str) {
         with_readers(kind, &[options], move |there, here| {
             let version = |byte: u8| vec![byte; 1 + usize::from(byte / 2) * 7919 % 40_000];
             replace(&there.join("f"), &version(1));
+            refresh(here);
             std::thread::scope(|scope| {
                 let each = move |n: u32| replace(&there.join("f"), &version((n % 255) as u8 + 1));
                 let writer = scope.spawn(move || (0..sized(5000, 60)).for_each(each));
